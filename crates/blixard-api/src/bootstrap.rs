@@ -2,7 +2,6 @@
 //! nodes and API clients use them to find the node's key.
 
 use std::io::{self, ErrorKind};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
@@ -70,7 +69,10 @@ pub fn split_host_port(text: &str) -> Option<(&str, u16)> {
         .strip_prefix('[')
         .and_then(|host| host.strip_suffix(']'))
         .unwrap_or(host);
-    (!host.is_empty()).then_some((host, port.parse().ok()?))
+    if host.is_empty() {
+        return None;
+    }
+    Some((host, port.parse().ok()?))
 }
 
 /// Returns whether the node closed the connection without a response. It does so when this host has too many open
@@ -89,6 +91,37 @@ fn closed_without_response(error: &anyhow::Error) -> bool {
     })
 }
 
+/// Requests the facts once. Sets `has_connected` as soon as the host has accepted the connection.
+async fn request_once(
+    host: &str,
+    port: u16,
+    has_connected: &mut bool,
+) -> anyhow::Result<Bootstrap> {
+    let stream = TcpStream::connect((host, port)).await.context("connect")?;
+    *has_connected = true;
+    let (mut sender, driver) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
+    tasks::spawn(driver);
+
+    let request = http::Request::get("/bootstrap")
+        .header(http::header::HOST, host)
+        .body(Empty::<bytes::Bytes>::new())?;
+    let answer = sender.send_request(request).await?;
+    let status = answer.status();
+    let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX)
+        .collect()
+        .await
+        .map_err(|error| anyhow::anyhow!("read the response: {error}"))?
+        .to_bytes();
+
+    if !status.is_success() {
+        bail!(
+            "the node answered {status}: {}",
+            String::from_utf8_lossy(&body).trim()
+        );
+    }
+    Bootstrap::decode(&body)
+}
+
 /// Fetches the public facts of the node whose UDP port is named by `host:port`. Retries while the node is busy.
 ///
 /// # Errors
@@ -99,62 +132,32 @@ pub async fn fetch(peer: &str) -> anyhow::Result<Bootstrap> {
     let port = port.checked_add(HTTP_PORT_OFFSET).with_context(|| {
         format!("port {port} is too high: the HTTP port is {HTTP_PORT_OFFSET} higher")
     })?;
-    let url = format!(
-        "http://{}:{port}/bootstrap",
-        if host.contains(':') {
-            format!("[{host}]")
-        } else {
-            host.into()
-        }
-    );
-    let has_connected = AtomicBool::new(false);
-    let exchange = || async {
-        let stream = TcpStream::connect((host, port)).await.context("connect")?;
-        has_connected.store(true, Ordering::Relaxed);
-        let (mut sender, driver) =
-            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
-        tasks::spawn(driver);
-        let request = http::Request::get("/bootstrap")
-            .header(http::header::HOST, host)
-            .body(Empty::<bytes::Bytes>::new())?;
-        let answer = sender.send_request(request).await?;
-        let status = answer.status();
-        let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX)
-            .collect()
-            .await;
-        let body = body
-            .map_err(|error| anyhow::anyhow!("read the response: {error}"))?
-            .to_bytes();
-        if !status.is_success() {
-            bail!(
-                "the node answered {status}: {}",
-                String::from_utf8_lossy(&body).trim()
-            );
-        }
-        Bootstrap::decode(&body)
+    let url = if host.contains(':') {
+        format!("http://[{host}]:{port}/bootstrap")
+    } else {
+        format!("http://{host}:{port}/bootstrap")
     };
+
     let begin = Instant::now();
+    let mut has_connected = false;
     let mut failures = 0;
     loop {
-        let answer = tokio::time::timeout(FETCH_TIMEOUT, exchange()).await;
+        let request = request_once(host, port, &mut has_connected);
+        let answer = tokio::time::timeout(FETCH_TIMEOUT, request).await;
         let may_retry = match &answer {
             Ok(answer) => {
                 answer.as_ref().is_err_and(closed_without_response)
                     && begin.elapsed() < BUSY_TIMEOUT
             }
-            // A host that accepts the connection is up. It or this host is only slow.
-            Err(_) => has_connected.load(Ordering::Relaxed) && begin.elapsed() < SILENT_TIMEOUT,
+            // A host that accepts the connection is up. That host or this host is only slow.
+            Err(_) => has_connected && begin.elapsed() < SILENT_TIMEOUT,
         };
         if !may_retry {
-            let timed_out = |_| {
-                Err(anyhow::anyhow!(
-                    "no answer within {} s",
-                    begin.elapsed().as_secs()
-                ))
-            };
-            return answer
-                .unwrap_or_else(timed_out)
-                .with_context(|| format!("request {url}"));
+            let answer = answer.unwrap_or_else(|_| {
+                let waited_s = begin.elapsed().as_secs();
+                Err(anyhow::anyhow!("no answer within {waited_s} s"))
+            });
+            return answer.with_context(|| format!("request {url}"));
         }
         failures += 1;
         tokio::time::sleep(backoff::after(failures, RETRY_WAIT_MIN, RETRY_WAIT_MAX)).await;

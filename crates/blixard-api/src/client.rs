@@ -67,16 +67,16 @@ use blixard_transport::{
     Connection, PeerAddress, SecretKey, Transport, TransportConfig, http as wire,
 };
 
-/// Most tries of a request whose connection failed. The node may be restarting, or another node of the ticket may
+/// Most attempts of a request whose connection failed. The node may be restarting, or another node of the ticket may
 /// respond.
-const TRIES_MAX: u32 = 3;
-/// Wait between two tries.
+const ATTEMPTS_MAX: u32 = 3;
+/// Wait between two attempts.
 const RETRY_WAIT: Duration = Duration::from_millis(300);
-/// Largest JSON response: a list of 100,000 vms.
+/// Largest JSON response: a list of 100,000 VMs.
 const ANSWER_BYTES_MAX: usize = 256 << 20;
-/// Longest line of a followed stream. The largest possible vm takes a small part of it.
+/// Longest line of a followed stream. The largest possible VM takes a small part of it.
 const LINE_BYTES_MAX: u64 = 1 << 20;
-/// Timeout of one try. The node itself reports a missing leader sooner.
+/// Timeout of one attempt. The node itself reports a missing leader sooner.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Client of the control API. It is connected to one node at a time.
@@ -86,7 +86,7 @@ pub struct Client {
     peers: Vec<PeerAddress>,
     /// Members that the client has learned of after `peers` was set. Its copies share them.
     later_members: Arc<Mutex<Vec<EndpointId>>>,
-    /// Node that the client tries first: the one that it used last, unless that one is busy.
+    /// Node that the client tries first: the node that it used last, unless that node is busy.
     preferred: Arc<Mutex<Option<EndpointId>>>,
     /// Time until which the first connection is tried again, because a node is known to run.
     dial_until: Option<Instant>,
@@ -142,14 +142,28 @@ impl ClientError {
 
 /// Formats the filter as the rest of a query string.
 fn filter_query(filter: &EventFilter) -> String {
-    let vm = filter
-        .vm
-        .as_ref()
-        .map_or_else(String::new, |vm| format!("&vm={vm}"));
-    let node = filter
-        .node
-        .map_or_else(String::new, |node| format!("&node={node}"));
-    vm + &node
+    optional_query("&vm", filter.vm.as_ref()) + &optional_query("&node", filter.node)
+}
+
+/// Formats a parameter of a query string, or nothing without a value. `key` begins with its separator.
+fn optional_query(key: &str, value: Option<impl std::fmt::Display>) -> String {
+    match value {
+        Some(value) => format!("{key}={value}"),
+        None => String::new(),
+    }
+}
+
+/// Returns the error for a request that has exceeded [`ANSWER_TIMEOUT`].
+fn no_answer() -> ClientError {
+    ClientError::Lost(anyhow!("no answer within {} s", ANSWER_TIMEOUT.as_secs()))
+}
+
+/// Reads the whole body of a response.
+async fn read_body(answer: Response<Incoming>, bytes_max: usize) -> Result<Bytes, ClientError> {
+    match Limited::new(answer.into_body(), bytes_max).collect().await {
+        Ok(body) => Ok(body.to_bytes()),
+        Err(error) => Err(ClientError::Lost(anyhow!("read the response: {error}"))),
+    }
 }
 
 fn unreachable(error: impl Into<anyhow::Error>) -> ClientError {
@@ -177,12 +191,7 @@ async fn answer_of(answer: Response<Incoming>) -> Result<Response<Incoming>, Cli
     if status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS {
         return Ok(answer);
     }
-    let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX)
-        .collect()
-        .await;
-    let body = body
-        .map_err(|error| ClientError::Lost(anyhow!("read the response: {error}")))?
-        .to_bytes();
+    let body = read_body(answer, ANSWER_BYTES_MAX).await?;
     let fault = Fault::decode(&body).unwrap_or_else(|| {
         let text = format!("{status}: {}", String::from_utf8_lossy(&body));
         Fault::new(FaultKind::Internal, text)
@@ -278,22 +287,24 @@ impl Client {
         if let Some(reason) = blixard_transport::refusal(connection) {
             return ClientError::Refused(reason, self.transport.id());
         }
-        blixard_transport::no_room(connection)
-            .map_or(ClientError::Lost(error), |reason| unreachable(Busy(reason)))
+        match blixard_transport::no_room(connection) {
+            Some(reason) => unreachable(Busy(reason)),
+            None => ClientError::Lost(error),
+        }
     }
 
     /// Sends a request once. A response that is a fault becomes an error.
     async fn once(&self, mut request: Request<Body>) -> Result<Response<Incoming>, ClientError> {
-        if let Some(Ok(context)) =
-            TraceContext::current().map(|context| context.to_string().parse())
+        if let Some(context) = TraceContext::current()
+            && let Ok(context) = context.to_string().parse()
         {
             request.headers_mut().insert(trace::HEADER, context);
         }
         answer_of(self.forward(request).await?).await
     }
 
-    /// Sends a request with a JSON body, and retries when the connection fails. All tries have the same request id, so
-    /// they have one effect in total.
+    /// Sends a request with a JSON body, and retries when the connection fails. All attempts have the same request id,
+    /// so they have one effect in total.
     async fn call<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -303,7 +314,7 @@ impl Client {
         self.call_noting_loss(method, path, body, &mut false).await
     }
 
-    /// Sends a request as [`call`](Self::call) does, and sets `was_lost` when the connection of a try was lost.
+    /// Sends a request as [`call`](Self::call) does, and sets `was_lost` when the connection of an attempt was lost.
     async fn call_noting_loss<T: DeserializeOwned>(
         &self,
         method: Method,
@@ -311,7 +322,10 @@ impl Client {
         body: Option<&impl Serialize>,
         was_lost: &mut bool,
     ) -> Result<T, ClientError> {
-        let body = body.map_or(Ok(Vec::new()), serde_json::to_vec);
+        let body = match body {
+            Some(body) => serde_json::to_vec(body),
+            None => Ok(Vec::new()),
+        };
         let answer = self.send_json(method, path, body, was_lost).await?;
         serde_json::from_slice(&answer).map_err(unreadable_json)
     }
@@ -353,28 +367,20 @@ impl Client {
         was_lost: &mut bool,
     ) -> Result<Bytes, ClientError> {
         let attempt = || async {
-            let body = Limited::new(self.once(request()?).await?.into_body(), bytes_max)
-                .collect()
-                .await;
-            Ok(body
-                .map_err(|error| ClientError::Lost(anyhow!("read the response: {error}")))?
-                .to_bytes())
-        };
-        let in_time = || async {
-            let late =
-                || ClientError::Lost(anyhow!("no answer within {} s", ANSWER_TIMEOUT.as_secs()));
-            tokio::time::timeout(ANSWER_TIMEOUT, attempt())
+            let exchange = async { read_body(self.once(request()?).await?, bytes_max).await };
+            tokio::time::timeout(ANSWER_TIMEOUT, exchange)
                 .await
-                .unwrap_or_else(|_| Err(late()))
+                .map_err(|_| no_answer())?
         };
-        let mut tries = 0;
+
+        let mut attempts = 0;
         let mut interrupted = None;
         loop {
-            tries += 1;
-            match self.retry_while_busy(in_time).await {
-                Err(ClientError::Lost(_)) if tries < TRIES_MAX => *was_lost = true,
+            attempts += 1;
+            match self.retry_while_busy(attempt).await {
+                Err(ClientError::Lost(_)) if attempts < ATTEMPTS_MAX => *was_lost = true,
                 Err(ClientError::Fault(fault))
-                    if fault.code == ErrorCode::NodeStopping && tries < TRIES_MAX =>
+                    if fault.code == ErrorCode::NodeStopping && attempts < ATTEMPTS_MAX =>
                 {
                     *was_lost = true;
                     if fault.kind != FaultKind::NoLeader {
@@ -384,10 +390,13 @@ impl Client {
                 }
                 // A node that responded a moment ago is probably restarting. A node that never responded is probably
                 // down.
-                Err(ClientError::Unreachable(_)) if *was_lost && tries < TRIES_MAX => {}
-                // Only the fault of the interrupted try says whether the request may have taken effect.
+                Err(ClientError::Unreachable(_)) if *was_lost && attempts < ATTEMPTS_MAX => {}
+                // Only the fault of the interrupted attempt says whether the request may have taken effect.
                 Err(error) if error.is_passing() => {
-                    return Err(interrupted.map_or(error, ClientError::Fault));
+                    return Err(match interrupted {
+                        Some(fault) => ClientError::Fault(fault),
+                        None => error,
+                    });
                 }
                 answer => return answer,
             }
@@ -400,13 +409,24 @@ impl Client {
     }
 
     async fn open_stream(&self, path: &str) -> Result<Response<Incoming>, ClientError> {
-        let send = || async {
-            let request = Request::get(path)
+        self.send_without_body(Method::GET, path).await
+    }
+
+    /// Sends a request without a body, and returns the response unread. Retries only while the node is busy.
+    async fn send_without_body(
+        &self,
+        method: Method,
+        path: &str,
+    ) -> Result<Response<Incoming>, ClientError> {
+        self.retry_while_busy(|| async {
+            let request = Request::builder()
+                .method(method.clone())
+                .uri(path)
                 .header(http::header::HOST, "blixard")
                 .body(Body::empty());
             self.once(request.map_err(unreachable)?).await
-        };
-        self.retry_while_busy(send).await
+        })
+        .await
     }
 
     async fn stream(
@@ -449,8 +469,8 @@ impl Client {
         name: &ImageName,
         base: Option<&ImageName>,
     ) -> Result<ComparedView, ClientError> {
-        let with = base.map_or_else(String::new, |base| format!("?base={base}"));
-        self.get(&format!("/v1/images/{name}/compare{with}")).await
+        let query = optional_query("?base", base);
+        self.get(&format!("/v1/images/{name}/compare{query}")).await
     }
 
     /// Deletes an image.
@@ -475,7 +495,7 @@ impl Client {
             .await
     }
 
-    /// Creates a vm with the properties of release 0.1.0. [`Client::put_definition`] takes all properties.
+    /// Creates a VM with the properties of release 0.1.0. [`Client::put_definition`] takes all properties.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -483,7 +503,7 @@ impl Client {
         self.call(Method::POST, "/v1/vms", Some(request)).await
     }
 
-    /// Lists the vms.
+    /// Lists the VMs.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -491,7 +511,7 @@ impl Client {
         self.vms_with_labels(stale, &[]).await
     }
 
-    /// Returns a vm, with the live state that its node reports.
+    /// Returns a VM, with the live state that its node reports.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -500,7 +520,7 @@ impl Client {
             .await
     }
 
-    /// Starts a vm.
+    /// Starts a VM.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -509,7 +529,7 @@ impl Client {
             .await
     }
 
-    /// Stops a vm.
+    /// Stops a VM.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -518,7 +538,7 @@ impl Client {
             .await
     }
 
-    /// Restarts a vm.
+    /// Restarts a VM.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -531,7 +551,7 @@ impl Client {
         .await
     }
 
-    /// Deletes a vm and all its files.
+    /// Deletes a VM and all its files.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -540,7 +560,7 @@ impl Client {
             .await
     }
 
-    /// Explains for each node why the vm is or is not placed there.
+    /// Explains for each node why the VM is or is not placed there.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -548,7 +568,7 @@ impl Client {
         self.get(&format!("/v1/vms/{name}/explain")).await
     }
 
-    /// Streams the vm, and again after each change, until it is deleted.
+    /// Streams the VM, and again after each change, until it is deleted.
     ///
     /// # Errors
     /// See [`ClientError`].

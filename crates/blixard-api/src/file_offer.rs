@@ -89,20 +89,20 @@ impl FileOffer {
             }
         };
 
-        let send = || {
-            let descriptors = [file.as_fd()];
-            let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-            let mut control = SendAncillaryBuffer::new(&mut space);
-            control.push(SendAncillaryMessage::ScmRights(&descriptors));
-            Ok(rustix::net::sendmsg(
-                &stream,
-                &[IoSlice::new(&[0])],
-                &mut control,
-                SEND_FLAGS,
-            )?)
-        };
-        stream.async_io(Interest::WRITABLE, send).await?;
+        stream
+            .async_io(Interest::WRITABLE, || Self::send_descriptor(&stream, file))
+            .await?;
         Ok(stream)
+    }
+
+    /// Sends the descriptor of a file, along with one byte of data.
+    fn send_descriptor(stream: &UnixStream, file: &File) -> io::Result<()> {
+        let descriptors = [file.as_fd()];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut control = SendAncillaryBuffer::new(&mut space);
+        control.push(SendAncillaryMessage::ScmRights(&descriptors));
+        rustix::net::sendmsg(stream, &[IoSlice::new(&[0])], &mut control, SEND_FLAGS)?;
+        Ok(())
     }
 
     /// Receives the file.
@@ -113,27 +113,15 @@ impl FileOffer {
         let taken = async {
             let mut stream = UnixStream::connect(self.address()).await?;
             stream.write_all(&self.secret.0).await?;
-            let receive = || {
-                let mut byte = [0];
-                let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-                let mut control = RecvAncillaryBuffer::new(&mut space);
-                rustix::net::recvmsg(
-                    &stream,
-                    &mut [IoSliceMut::new(&mut byte)],
-                    &mut control,
-                    RECEIVE_FLAGS,
-                )?;
-                Ok(control.drain().find_map(|message| match message {
-                    RecvAncillaryMessage::ScmRights(mut rights) => rights.next().map(File::from),
-                    _ => None,
-                }))
-            };
-            let file = stream.async_io(Interest::READABLE, receive).await?;
+            let file = stream
+                .async_io(Interest::READABLE, || Self::receive_descriptor(&stream))
+                .await?;
 
             // A pipe or a device could block its reader for ever. The file system may be slow to answer.
-            let regular =
-                move || file.filter(|file| file.metadata().is_ok_and(|meta| meta.is_file()));
-            let file = blixard_runtime::tasks::blocking(regular).await?;
+            let file = blixard_runtime::tasks::blocking(move || {
+                file.filter(|file| file.metadata().is_ok_and(|meta| meta.is_file()))
+            })
+            .await?;
             let file =
                 file.ok_or_else(|| io::Error::other("the client has sent no regular file"))?;
             Ok((
@@ -145,6 +133,23 @@ impl FileOffer {
             ))
         };
         timeout(MESSAGE_TIMEOUT, taken).await?
+    }
+
+    /// Receives one byte of data, and returns the first descriptor that came with it.
+    fn receive_descriptor(stream: &UnixStream) -> io::Result<Option<File>> {
+        let mut byte = [0];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut control = RecvAncillaryBuffer::new(&mut space);
+        rustix::net::recvmsg(
+            stream,
+            &mut [IoSliceMut::new(&mut byte)],
+            &mut control,
+            RECEIVE_FLAGS,
+        )?;
+        Ok(control.drain().find_map(|message| match message {
+            RecvAncillaryMessage::ScmRights(mut rights) => rights.next().map(File::from),
+            _ => None,
+        }))
     }
 }
 

@@ -84,10 +84,10 @@ pub fn check(
     old: &FirstBoot,
     checks_format: bool,
 ) -> Result<Option<&'static str>, FirstBootError> {
-    for (number, key) in (1..)
-        .zip(&new.ssh_keys)
-        .filter(|(_, key)| !old.ssh_keys.contains(key))
-    {
+    for (number, key) in (1..).zip(&new.ssh_keys) {
+        if old.ssh_keys.contains(key) {
+            continue;
+        }
         if begins_private_key(key) {
             return Err(FirstBootError::PrivateKey(number));
         }
@@ -96,11 +96,10 @@ pub fn check(
         }
     }
 
-    match new
-        .user_data
-        .as_ref()
-        .filter(|_| new.user_data != old.user_data)
-    {
+    if new.user_data == old.user_data {
+        return Ok(None);
+    }
+    match &new.user_data {
         Some(text) if is_private_key(text) => Err(FirstBootError::PrivateUserData),
         Some(text) if checks_format => check_format(text, !new.ssh_keys.is_empty()),
         _ => Ok(None),
@@ -144,9 +143,10 @@ pub fn key_type(mut key: &[u8]) -> Option<&str> {
     let (_, fields) = KEY_TYPES
         .iter()
         .find(|(prefix, _)| name.starts_with(prefix))?;
-    (0..*fields)
-        .all(|_| take_field(&mut key).is_some())
-        .then_some(name)
+    for _ in 0..*fields {
+        take_field(&mut key)?;
+    }
+    Some(name)
 }
 
 /// Removes a field in the encoding of ssh from the start: a length, and that many bytes.
@@ -164,11 +164,7 @@ fn check_format(text: &str, has_ssh_keys: bool) -> Result<Option<&'static str>, 
         .to_lowercase();
     if !has_header(text) {
         let is_misspelt = first.replace(|c: char| !c.is_alphabetic(), "") == "cloudconfig";
-        let has_key = |line: &str| {
-            line.split_once(':')
-                .is_some_and(|(key, _)| COMMON_KEYS.contains(&key))
-        };
-        if is_misspelt || text.lines().any(has_key) {
+        if is_misspelt || text.lines().any(has_common_key) {
             return Err(FirstBootError::NoHeader);
         }
         return Ok(Some(
@@ -198,8 +194,17 @@ fn check_format(text: &str, has_ssh_keys: bool) -> Result<Option<&'static str>, 
             });
         }
     }
-    Ok((has_ssh_keys && drops_default_user(text))
-        .then_some("ssh keys apply to the image's default user, which `users:` leaves out: add `- default` to it"))
+    if has_ssh_keys && drops_default_user(text) {
+        return Ok(Some(
+            "ssh keys apply to the image's default user, which `users:` leaves out: add `- default` to it",
+        ));
+    }
+    Ok(None)
+}
+
+fn has_common_key(line: &str) -> bool {
+    line.split_once(':')
+        .is_some_and(|(key, _)| COMMON_KEYS.contains(&key))
 }
 
 /// Returns true when the configuration has a list of users that does not mention the default user.

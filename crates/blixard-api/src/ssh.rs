@@ -68,6 +68,21 @@ impl PublicKey {
     fn blob(&self) -> Vec<u8> {
         [strings(&[KEY_TYPE.as_bytes()]), self.fields()].concat()
     }
+
+    /// Reads a key as ssh writes it: its type, and its blob in base64.
+    fn read(text: &str) -> Option<Self> {
+        let mut words = text.split_whitespace();
+        if words.next()? != KEY_TYPE {
+            return None;
+        }
+        let blob = BASE64.decode(words.next()?.as_bytes()).ok()?;
+        let key = Self(VerifyingKey::from_sec1_bytes(blob.last_chunk::<POINT_BYTES>()?).ok()?);
+        // The point is only the end of the blob. This checks the fields before it.
+        if key.blob() != blob {
+            return None;
+        }
+        Some(key)
+    }
 }
 
 impl fmt::Display for PublicKey {
@@ -80,14 +95,7 @@ impl FromStr for PublicKey {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let read = || {
-            let mut words = text.split_whitespace();
-            words.next().filter(|kind| *kind == KEY_TYPE)?;
-            let blob = BASE64.decode(words.next()?.as_bytes()).ok()?;
-            let key = Self(VerifyingKey::from_sec1_bytes(blob.last_chunk::<POINT_BYTES>()?).ok()?);
-            (key.blob() == blob).then_some(key)
-        };
-        read().ok_or_else(|| {
+        Self::read(text).ok_or_else(|| {
             format!(
                 "expected a public key of the type {KEY_TYPE}, as `ssh-keygen -t ecdsa` writes it"
             )

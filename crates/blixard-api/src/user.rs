@@ -115,27 +115,29 @@ impl UserState {
 
     fn lock(&self) -> anyhow::Result<Flock<std::fs::File>> {
         let path = self.dir.join("lock");
-        let open = || -> anyhow::Result<_> {
-            DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(&self.dir)?;
-            let file = OpenOptions::new()
-                .write(true)
-                .create(true)
-                .truncate(false)
-                .mode(0o600)
-                .open(&path)?;
-            Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, errno)| errno.into())
-        };
-        open().with_context(|| format!("lock {}", path.display()))
+        self.lock_file(&path)
+            .with_context(|| format!("lock {}", path.display()))
     }
 
-    /// Returns the ticket of a cluster that a node of this user has saved. An unreadable one counts as missing, with a
-    /// warning in the log, because the node writes it again.
+    /// Creates the state folder and a file in it if they are missing, and waits for an exclusive lock on that file.
+    fn lock_file(&self, path: &std::path::Path) -> anyhow::Result<Flock<std::fs::File>> {
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(&self.dir)?;
+        let file = OpenOptions::new()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(0o600)
+            .open(path)?;
+        Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, errno)| errno.into())
+    }
+
+    /// Returns the ticket of a cluster that a node of this user has saved. An unreadable ticket counts as missing, with
+    /// a warning in the log, because the node writes it again.
     pub fn local_ticket(&self, cluster: ClusterId) -> Option<Ticket> {
-        let ticket = read_ticket(&self.ticket_path(cluster))?;
-        (ticket.cluster == cluster).then_some(ticket)
+        read_ticket(&self.ticket_path(cluster)).filter(|ticket| ticket.cluster == cluster)
     }
 
     /// Saves a ticket. Replaces an earlier one of the same cluster.

@@ -572,18 +572,16 @@ impl VmView {
     /// Returns `None` while the last request for the vm is in progress, and `Some(Ok)` when it has taken effect.
     /// `Some(Err)` has the reason why it can no longer take effect.
     pub fn settled(&self) -> Option<Result<(), String>> {
-        let current = self.observed_run >= self.desired.run;
-        let why = || {
-            self.reason
-                .clone()
-                .unwrap_or_else(|| "no reason was given".to_owned())
-        };
+        let is_current = self.observed_run >= self.desired.run;
         match (self.desired.power, VmPhase::from_word(&self.phase)?) {
             _ if self.desired.deleting => None,
-            (Power::On, VmPhase::Running) if current && self.unknown_since.is_none() => {
+            (Power::On, VmPhase::Running) if is_current && self.unknown_since.is_none() => {
                 Some(Ok(()))
             }
-            (Power::On, VmPhase::Failed) if current && !self.retrying => Some(Err(why())),
+            (Power::On, VmPhase::Failed) if is_current && !self.retrying => {
+                let reason = self.reason.as_deref().unwrap_or("no reason was given");
+                Some(Err(reason.to_owned()))
+            }
             (Power::Off, VmPhase::Pending | VmPhase::Stopped | VmPhase::Failed) => Some(Ok(())),
             _ => None,
         }

@@ -17,38 +17,37 @@ pub enum CacheMax {
 impl std::str::FromStr for CacheMax {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        let wrong = || {
-            format!(
-                "cache.max: expected a size as in 200GiB, a share of the disk as in 50%, or unlimited, found {text:?}"
-            )
-        };
+        let wrong = format!(
+            "cache.max: expected a size as in 200GiB, a share of the disk as in 50%, or unlimited, found {text:?}"
+        );
         let text = text.trim();
         if text == "unlimited" {
             return Ok(Self::Unlimited);
         }
+
         let digits = text
             .find(|c: char| !c.is_ascii_digit())
             .unwrap_or(text.len());
         let (number, unit) = text.split_at(digits);
-        let number: u64 = number.parse().map_err(|_| wrong())?;
+        let Ok(number) = number.parse::<u64>() else {
+            return Err(wrong);
+        };
         let shift = match unit.trim().to_ascii_lowercase().as_str() {
             "%" => {
-                return u8::try_from(number)
-                    .ok()
-                    .filter(|n| (1..=100).contains(n))
-                    .map(Self::Percent)
-                    .ok_or_else(wrong);
+                return match u8::try_from(number) {
+                    Ok(percent @ 1..=100) => Ok(Self::Percent(percent)),
+                    _ => Err(wrong),
+                };
             }
             "mib" | "mi" | "mb" | "m" => 20,
             "gib" | "gi" | "gb" | "g" => 30,
             "tib" | "ti" | "tb" | "t" => 40,
-            _ => return Err(wrong()),
+            _ => return Err(wrong),
         };
-        number
-            .checked_mul(1 << shift)
-            .filter(|bytes| *bytes > 0)
-            .map(Self::Bytes)
-            .ok_or_else(wrong)
+        match number.checked_mul(1 << shift) {
+            Some(bytes @ 1..) => Ok(Self::Bytes(bytes)),
+            _ => Err(wrong),
+        }
     }
 }
 

@@ -28,7 +28,7 @@ use super::holders::Holder;
 use super::local::Local;
 use super::plan::Blob;
 use super::tree::{union, whole_groups};
-use super::workers::Job;
+use super::workers::SharedFetch;
 use super::{Images, Progress};
 
 /// Bytes fetched around a read of local content that cannot be proven yet. Each such read restarts the fetch, and
@@ -61,6 +61,7 @@ impl Images {
         let mut parts = manifest.parts();
         let mut seen = BTreeSet::new();
         parts.retain(|part| seen.insert(part.hash));
+
         let mut present_before = Vec::new();
         let mut bytes_total = 0u64;
         let mut bytes_done = 0u64;
@@ -90,6 +91,7 @@ impl Images {
             bytes_sparse,
             ..Progress::default()
         });
+
         // Fetch the chunk index first: it decides which parts of the disk are requested.
         if let Some(index) = manifest.disk().and_then(|disk| disk.chunks) {
             let was_present = present_before.contains(&index.hash);
@@ -102,6 +104,7 @@ impl Images {
             // it is sealed.
             self.finish_part(index, was_present).await?;
         }
+
         let mut local = self.find_local(manifest).await?;
         let bytes_sparse = match &local {
             Some(found) => found.zero_bytes(&self.present(found.blob.hash).ranges),
@@ -124,6 +127,7 @@ impl Images {
         }
         let room_bytes = progress.borrow().room_bytes();
         self.check_space(room_bytes).await?;
+
         let found_here = local.clone();
         if let Some(found) = local.take() {
             local = Some(self.gather_unread(found, progress).await?);
@@ -163,6 +167,7 @@ impl Images {
                 Some(_) => None,
             };
         }
+
         for part in &parts {
             self.finish_part(*part, present_before.contains(&part.hash))
                 .await?;
@@ -178,38 +183,35 @@ impl Images {
         progress: &watch::Sender<Progress>,
     ) -> Result<Local, FetchError> {
         let left = found.clone();
-        let all = |left: &Local| ChunkRanges::bytes(..left.blob.bytes);
+        let whole_blob = ChunkRanges::bytes(..left.blob.bytes);
         tokio::select! {
             gathered = self.gather(found, progress) => gathered,
-            demanded = self.demanded(Some(&left), all) => Ok(left.clone().without(&demanded)),
+            demanded = self.demanded(Some(&left), |_| whole_blob) => Ok(left.clone().without(&demanded)),
         }
     }
 
-    /// Waits until a reader needs missing content in the ranges that `some` returns. Waits forever if no content was
+    /// Waits until a reader needs missing content in the ranges that `select` returns. Waits forever if no content was
     /// found on this node. Returns the ranges to fetch.
     async fn demanded(
         &self,
         local: Option<&Local>,
-        some: impl FnOnce(&Local) -> ChunkRanges,
+        select: impl FnOnce(&Local) -> ChunkRanges,
     ) -> ChunkRanges {
         let Some(local) = local else {
             return std::future::pending().await;
         };
-        let some = some(local);
+        let selected = select(local);
         let Part { hash, bytes } = local.blob;
         let mut demands = self.inner.demands.watch();
         loop {
-            // Content may have arrived since the last look. Its reader is about to notice, and needs no fetch.
-            let missing = &some - &whole_groups(&self.present(hash).ranges, bytes);
-            let is_read = |demand: &&Demand| {
-                demand.blob == hash
-                    && !missing.is_disjoint(&ChunkRanges::bytes(demand.bytes.clone()))
-            };
+            // Content may have arrived since the last check. Its reader is about to notice, and needs no fetch.
+            let missing = &selected - &whole_groups(&self.present(hash).ranges, bytes);
             let windows: Vec<_> = demands
                 .borrow_and_update()
                 .waited
                 .iter()
-                .filter(is_read)
+                .filter(|demand| demand.blob == hash)
+                .filter(|demand| !missing.is_disjoint(&ChunkRanges::bytes(demand.bytes.clone())))
                 .map(window)
                 .collect();
             if !windows.is_empty() {
@@ -256,7 +258,9 @@ impl Images {
                 continue;
             }
             let mut present = self.present(hash).ranges;
-            if let Some(local) = local.filter(|local| local.blob.hash == hash) {
+            if let Some(local) = local
+                && local.blob.hash == hash
+            {
                 present |= local.ranges.clone();
             }
             blobs.push(Blob {
@@ -265,17 +269,17 @@ impl Images {
                 present,
             });
         }
-        let job = Job::new(self.clone(), &blobs, local.cloned(), progress.clone());
-        let is_missing = !job.is_done();
+        let fetch = SharedFetch::new(self.clone(), &blobs, local.cloned(), progress.clone());
+        let is_missing = !fetch.is_done();
         if is_missing {
-            self.fetch_pieces(Arc::new(job), holders.clone()).await?;
+            self.fetch_pieces(Arc::new(fetch), holders.clone()).await?;
         }
         Ok(is_missing)
     }
 
     async fn fetch_pieces(
         &self,
-        job: Arc<Job>,
+        fetch: Arc<SharedFetch>,
         mut holders: watch::Receiver<Vec<Holder>>,
     ) -> Result<(), FetchError> {
         let mut demands = self.inner.demands.watch();
@@ -285,16 +289,16 @@ impl Images {
         loop {
             for holder in holders.borrow_and_update().iter() {
                 if known.insert(holder.endpoint) {
-                    job.expect(*holder);
-                    serving.spawn_on(job.clone().serve(*holder), &tasks::bulk());
+                    fetch.expect(*holder);
+                    serving.spawn_on(fetch.clone().serve(*holder), &tasks::bulk());
                 }
             }
             let ended = tokio::select! {
                 ended = serving.join_next() => ended,
-                reasons = job.exhausted() => return Err(FetchError::AllSourcesFailed(reasons)),
+                reasons = fetch.exhausted() => return Err(FetchError::AllSourcesFailed(reasons)),
                 // The sender lives as long as `self`.
                 Ok(()) = demands.changed() => {
-                    job.demand(&demands.borrow_and_update());
+                    fetch.demand(&demands.borrow_and_update());
                     continue;
                 }
                 // If the sender is gone, this branch is disabled, and the known sources are used.
@@ -302,7 +306,7 @@ impl Images {
             };
             match ended {
                 None => return Err(FetchError::NoSource),
-                Some(Ok(Ok(()))) if job.is_done() => return Ok(()),
+                Some(Ok(Ok(()))) if fetch.is_done() => return Ok(()),
                 Some(Ok(Ok(()))) => {}
                 Some(Ok(Err(FetchError::Storage(reason)))) => {
                     return Err(self.local_failure(reason).await);
@@ -327,17 +331,16 @@ impl Images {
 
     /// Seals a part after all its content has arrived.
     async fn finish_part(&self, part: Part, present_before: bool) -> Result<(), FetchError> {
-        let wrong = |bytes| FetchError::WrongSize {
-            hash: part.hash,
-            expected_bytes: part.bytes,
-            bytes,
-        };
         match self.complete_bytes(part.hash) {
             Some(bytes) if bytes == part.bytes => {}
             Some(bytes) => {
                 // Its file may have been truncated by another program.
                 self.rehash(part, |_| ()).await?;
-                return Err(wrong(bytes));
+                return Err(FetchError::WrongSize {
+                    hash: part.hash,
+                    expected_bytes: part.bytes,
+                    bytes,
+                });
             }
             None => {
                 let reason = format!(
@@ -347,6 +350,7 @@ impl Images {
                 return Err(self.local_failure(reason).await);
             }
         }
+
         if self.is_sealed(part).await {
             return Ok(());
         }

@@ -62,6 +62,7 @@ impl Images {
         if local.ranges.is_empty() {
             return Ok(local);
         }
+
         let tree = self.inner.store.tree_path(hash);
         let data = self.inner.store.data_path(hash);
         let mut writer = Writer::new(&self.inner.store, local.blob);
@@ -70,18 +71,14 @@ impl Images {
             // These files do not exist while no content of the blob is present.
             let tree = File::open(tree).ok();
             let data = File::open(data).ok();
-            let reader = local.reader();
-            let unproven = local.ranges.clone();
-            let batch = Batch::default();
-            let bad = Vec::new();
             let mut search = Search {
-                reader,
+                reader: local.reader(),
                 tree,
                 data,
                 present,
-                local: unproven,
-                batch,
-                bad,
+                local: local.ranges.clone(),
+                batch: Batch::default(),
+                bad: Vec::new(),
                 sender,
             };
             // The search ends early if the receiver of the batches has failed. `accepted` then holds the reason.
@@ -99,12 +96,15 @@ impl Images {
         };
         let (searched, accepted) = tokio::join!(search, take);
         accepted?;
-        let storage =
-            |error: io::Error| BlobError::Storage(format!("gather blob {}: {error}", hash.short()));
-        let (mut local, bad) = searched.map_err(storage)?;
+
+        let (mut local, bad) = searched.map_err(|error| Self::gather_failure(hash, error))?;
         local.ranges = &local.ranges - &self.present(hash).ranges;
         local.discard(&bad);
         Ok(local)
+    }
+
+    fn gather_failure(hash: BlobHash, error: io::Error) -> BlobError {
+        BlobError::Storage(format!("gather blob {}: {error}", hash.short()))
     }
 
     /// Writes a batch to the store, and frees the disk space of its zeros.
@@ -115,8 +115,6 @@ impl Images {
         batch: Batch,
         progress: &watch::Sender<Progress>,
     ) -> Result<(), FetchError> {
-        let storage =
-            |error: io::Error| BlobError::Storage(format!("gather blob {}: {error}", hash.short()));
         let Batch {
             items,
             bytes,
@@ -126,21 +124,24 @@ impl Images {
         let bytes = bytes.saturating_sub(known_bytes);
         let zero_bytes: u64 = zeros.iter().map(|zeros| zeros.end - zeros.start).sum();
         let reused_bytes = bytes.saturating_sub(zero_bytes);
+
         // The fetch may have begun hours ago, and other programs may have filled the disk since.
         self.check_space(reused_bytes).await?;
-        writer.write(items).await.map_err(storage)?;
+        writer
+            .write(items)
+            .await
+            .map_err(|error| Self::gather_failure(hash, error))?;
         if zero_bytes > 0 {
             let path = self.inner.store.data_path(hash);
-            let freed = blocking(move || {
-                free(
-                    &path,
-                    zeros
-                        .into_iter()
-                        .map(|zeros| (zeros.start, zeros.end - zeros.start)),
-                )
-            });
-            freed.await.and_then(|freed| freed).map_err(storage)?;
+            let spans = zeros
+                .into_iter()
+                .map(|zeros| (zeros.start, zeros.end - zeros.start));
+            blocking(move || free(&path, spans))
+                .await
+                .flatten()
+                .map_err(|error| Self::gather_failure(hash, error))?;
         }
+
         progress.send_modify(|progress| {
             progress.bytes_done += bytes;
             progress.bytes_zero += zero_bytes;
@@ -215,13 +216,12 @@ impl Search<'_> {
         let place = |byte: u64| usize::try_from(byte - at.start).unwrap_or(usize::MAX);
         let mut content = vec![0; place(at.end)];
         let mut filled = 0;
-        while let Some(Ok(read @ 1..)) = self
-            .data
-            .as_ref()
-            .map(|data| data.read_at(&mut content[filled..], at.start + filled as u64))
+        while let Some(data) = &self.data
+            && let Ok(read @ 1..) = data.read_at(&mut content[filled..], at.start + filled as u64)
         {
             filled += read;
         }
+
         let mut zeros = Vec::new();
         for span in spans(&inside(&self.local, at.start..at.end), blob_bytes) {
             let Some(read) = self.reader.read(span.clone(), &mut self.bad) else {
@@ -236,6 +236,7 @@ impl Search<'_> {
             }
             return Some(());
         }
+
         at.encode(&Bytes::from(content), &mut self.batch.items);
         let known = inside(&self.present, at.start..at.end);
         self.batch.known_bytes += spans(&known, blob_bytes)

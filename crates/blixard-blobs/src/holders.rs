@@ -122,14 +122,12 @@ impl Holder {
             let (mut send, mut recv) = connection.open_bi().await.ok()?;
             send.write_all(&secret).await.ok()?;
             send.finish().ok()?;
-            recv.read_to_end(1)
-                .await
-                .ok()
-                .filter(|answer| !answer.is_empty())
+            let answer = recv.read_to_end(1).await.ok()?;
+            Some(!answer.is_empty())
         });
         match opened.await {
-            Ok(Some(_)) => Ok(connection),
-            Ok(None) => Err(SourceFailure::on(
+            Ok(Some(true)) => Ok(connection),
+            Ok(Some(false) | None) => Err(SourceFailure::on(
                 &connection,
                 "it refused access to its published images",
             )),
@@ -155,7 +153,7 @@ pub(super) struct Source {
     failed: AtomicBool,
     /// True once the source has reported its ranges.
     has_reported: AtomicBool,
-    /// Number of consecutive orders that delivered nothing.
+    /// Number of consecutive assignments that delivered nothing.
     silent: AtomicU32,
     /// Notifies when the source is known to have more than before.
     pub(super) learned: watch::Sender<()>,
@@ -209,7 +207,7 @@ impl Source {
         self.failed.store(true, Ordering::Relaxed);
     }
 
-    /// Records whether an order delivered nothing. Returns the number of such orders in a row.
+    /// Records whether an assignment delivered nothing. Returns the number of such assignments in a row.
     pub(super) fn record_delivery(&self, is_silent: bool) -> u32 {
         if is_silent {
             return self.silent.fetch_add(1, Ordering::Relaxed) + 1;

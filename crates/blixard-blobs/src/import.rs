@@ -82,8 +82,10 @@ impl Images {
     ) -> Result<ImportedBlob, ImportError> {
         let copy = self.inner.store.temp();
         // The hash has to be that of the copy, because the owner of the file may write to it meanwhile.
-        let opened =
-            blocking(move || reflink(&file, &copy).map_or((file, None), |file| (file, Some(copy))));
+        let opened = blocking(move || match reflink(&file, &copy) {
+            Ok(linked) => (linked, Some(copy)),
+            Err(_) => (file, None),
+        });
         let (file, copy) = opened.await.map_err(ImportError::Storage)?;
         let content = batches_of(file).and_then(move |batch| {
             let admitted = admit(batch.len());
@@ -195,15 +197,20 @@ fn batches_of(file: File) -> impl Stream<Item = io::Result<Bytes>> + Send {
     let file = Arc::new(file);
     futures::stream::try_unfold(0, move |start: u64| {
         let file = file.clone();
-        let read = move || {
-            let mut batch = Vec::with_capacity(BATCH_BYTES);
-            let read =
-                || rustix::io::pread(&*file, rustix::buffer::spare_capacity(&mut batch), start);
-            let length = rustix::io::retry_on_intr(read)? as u64;
-            Ok((length > 0).then(|| (batch.into(), start + length)))
-        };
-        async move { blocking(read).await? }
+        async move { blocking(move || read_batch(&file, start)).await? }
     })
+}
+
+/// Reads one batch, and returns it with the offset of the next batch. Returns `None` at the end of the file.
+fn read_batch(file: &File, start: u64) -> io::Result<Option<(Bytes, u64)>> {
+    let mut batch = Vec::with_capacity(BATCH_BYTES);
+    let length = rustix::io::retry_on_intr(|| {
+        rustix::io::pread(file, rustix::buffer::spare_capacity(&mut batch), start)
+    })?;
+    if length == 0 {
+        return Ok(None);
+    }
+    Ok(Some((batch.into(), start + length as u64)))
 }
 
 /// Disk space that an import of `length` bytes so far still needs: for the next content, and for the hash tree, which
@@ -225,7 +232,7 @@ impl Batches {
         let mut length = 0;
         while let Some(next) = self.0.blocking_recv() {
             let Some(batch) = next else {
-                return Ok((length > 0).then_some(length));
+                return Ok(if length > 0 { Some(length) } else { None });
             };
             let start = length;
             length += batch.len() as u64;

@@ -20,14 +20,14 @@ impl Images {
     /// Reads the index in a part of an image, which must be complete on this node. Returns `None` if the part is no
     /// index, or is the index of another blob than `blob`.
     pub async fn index_of(&self, index: Part, blob: Part) -> Result<Option<ChunkIndex>, BlobError> {
-        let read = self.read_index(index.hash).await?;
-        let is_fit =
-            |index: &ChunkIndex| index.blob() == blob.hash && index.blob_bytes() == blob.bytes;
-        let found = read.filter(is_fit);
-        if found.is_none() {
-            tracing::warn!(blob = %blob.hash, "the chunk index of an image does not belong to its disk: fetching the whole disk");
+        if let Some(index) = self.read_index(index.hash).await?
+            && index.blob() == blob.hash
+            && index.blob_bytes() == blob.bytes
+        {
+            return Ok(Some(index));
         }
-        Ok(found)
+        tracing::warn!(blob = %blob.hash, "the chunk index of an image does not belong to its disk: fetching the whole disk");
+        Ok(None)
     }
 
     /// Reads the index in a blob. Returns `None` if the blob is no index.

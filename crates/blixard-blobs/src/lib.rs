@@ -153,14 +153,16 @@ impl Images {
             Store::open(&dir).with_context(|| format!("open blob store in {}", dir.display()))
         });
         let store = opened.await??;
+
         let peer_scores = PeerScores::default();
         let limits = Limits::none();
         let demands = Demands::new();
         let pending = PendingFetches::default();
         let received_by_reason = Counters::default();
-        Urgency::ALL
-            .iter()
-            .for_each(|why| drop(received_by_reason.get_or_create(&why.label())));
+        // The counter of each reason exists from the start.
+        for urgency in Urgency::ALL {
+            drop(received_by_reason.get_or_create(&urgency.label()));
+        }
         let _collector = spawn_tied(collect(store.clone()));
         let inner = Inner {
             store,

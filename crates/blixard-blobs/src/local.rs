@@ -98,25 +98,24 @@ impl Lookup {
             locations,
             files,
         } = self;
-        let origin = |chunk: &Chunk| match (chunk.print, locations.get(chunk)) {
-            (None, _) => Some(Origin::Zeros),
-            (Some(fingerprint), Some(Some((file, offset)))) => Some(Origin::File {
-                file: *file,
-                offset: *offset,
-                fingerprint,
-            }),
-            _ => None,
-        };
-        let chunks = index
-            .chunks()
-            .filter_map(|(start, chunk)| Some((start, chunk.bytes, origin(&chunk)?)));
-        let found: Vec<Found> = chunks
-            .map(|(start, bytes, origin)| Found {
+        let mut found = Vec::new();
+        for (start, chunk) in index.chunks() {
+            let origin = match (chunk.print, locations.get(&chunk)) {
+                (None, _) => Origin::Zeros,
+                (Some(fingerprint), Some(Some((file, offset)))) => Origin::File {
+                    file: *file,
+                    offset: *offset,
+                    fingerprint,
+                },
+                _ => continue,
+            };
+            found.push(Found {
                 start,
-                bytes,
+                bytes: chunk.bytes,
                 origin,
-            })
-            .collect();
+            });
+        }
+
         let ranges = union(&blocks(&found, blob.bytes));
         Local {
             blob,
@@ -129,12 +128,11 @@ impl Lookup {
 impl Local {
     /// Number of zero bytes of the blob that are known, in blocks that are not present yet.
     pub(super) fn zero_bytes(&self, present: &ChunkRanges) -> u64 {
-        let is_zero = |found: &&Found| matches!(found.origin, Origin::Zeros);
         let zeros: Vec<Found> = self
             .locations
             .found
             .iter()
-            .filter(is_zero)
+            .filter(|found| matches!(found.origin, Origin::Zeros))
             .copied()
             .collect();
         Bitfield::new(
@@ -246,10 +244,14 @@ impl Reader<'_> {
             let bytes = usize::try_from(part.end - part.start).ok()?;
             content[to..to + bytes].copy_from_slice(&chunk[from..from + bytes]);
         }
+
         if end != range.end {
             bad.push(range);
         }
-        (bad.len() == bad_before).then_some(Bytes { content, zeros })
+        if bad.len() > bad_before {
+            return None;
+        }
+        Some(Bytes { content, zeros })
     }
 
     /// Reads a chunk from a file. Returns `None` if it is not the chunk that the index names.
@@ -266,6 +268,9 @@ impl Reader<'_> {
             closed => closed.insert(File::open(&self.local.locations.files[file]).ok()?),
         };
         opened.read_exact_at(&mut self.buffer, offset).ok()?;
-        (Fingerprint::of(&self.buffer) == fingerprint).then_some(&self.buffer[..])
+        if Fingerprint::of(&self.buffer) != fingerprint {
+            return None;
+        }
+        Some(&self.buffer)
     }
 }

@@ -1,4 +1,4 @@
-//! Execution of one order of a fetch: a request to one source, and the handling of its result.
+//! Execution of one assignment of a fetch: a request to one source, and the handling of its result.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,32 +18,39 @@ use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
 use super::holders::{Source, SourceFailure, SourceFault};
-use super::plan::{Order, Urgency};
+use super::plan::{Assignment, Urgency};
 use super::tree::touched_groups;
-use super::workers::{Failure, Job, STALL_TIMEOUT};
+use super::workers::{Failure, STALL_TIMEOUT, SharedFetch};
 use super::write_queue::{WAITING_BYTES_MAX, WriteQueue};
 use super::{BlobError, Direction, FetchError};
 
 /// Bytes between two progress reports. People could not follow more frequent ones.
 const PROGRESS_STEP_BYTES: u64 = 64 << 10;
-/// Number of consecutive orders that were reassigned without having delivered anything, after which a source pauses.
+/// Number of consecutive assignments that were reassigned without having delivered anything, after which a source
+/// pauses.
 const SILENT_MAX: u32 = 3;
 
-impl Job {
-    /// Executes an order. Content that did not arrive is returned to the plan.
-    pub(super) async fn fetch_order(
+/// End of an assignment that has not failed.
+enum Ending {
+    Completed,
+    Reassigned,
+}
+
+impl SharedFetch {
+    /// Executes an assignment. Content that did not arrive is returned to the plan.
+    pub(super) async fn carry_out(
         self: &Arc<Self>,
         source: &Source,
-        order: Order,
+        assignment: Assignment,
     ) -> Result<(), Failure> {
-        let order_guard = OrderGuard::new(self, order.number);
+        let guard = AssignmentGuard::new(self, assignment.number);
         let from = source.holder.endpoint;
-        let mut received = OrderProgress {
-            job: self,
-            order: order.number,
-            why: order.why,
+        let mut received = AssignmentProgress {
+            fetch: self,
+            number: assignment.number,
+            why: assignment.why,
             is_asked: false,
-            write_queue: self.write_queue(order.hash),
+            write_queue: self.write_queue(assignment.hash),
             unstored: VecDeque::new(),
             read_bytes: 0,
             bytes: 0,
@@ -51,63 +58,68 @@ impl Job {
             moved_bytes: 0,
             from,
         };
-        let result = match self.check_space(order.bytes()).await {
+
+        let result = match self.check_space(assignment.bytes()).await {
             Ok(()) => tokio::select! {
-                result = self.execute(source, &order, &mut received) => result.map(|()| true),
-                () = order_guard.wait_for_reassignment() => Ok(false),
+                result = self.execute(source, &assignment, &mut received) => result.map(|()| Ending::Completed),
+                () = guard.wait_for_reassignment() => Ok(Ending::Reassigned),
             },
             Err(no_space) => Err(Failure::Local(no_space.into())),
         };
-        // Content that was read before the order ended early is still on its way into the store.
+
+        // Content that was read before the assignment ended early is still on its way into the store.
         received.wait_until_stored().await?;
         received.report();
+
         let peer_scores = &self.images.inner.peer_scores;
-        // If a rate limit held the order back, the source was not asked at all.
+        // If a rate limit held the assignment back, the source was not asked at all.
         let silent = source.record_delivery(received.is_asked && received.bytes == 0);
         let failure = match result {
-            Ok(true) => {
-                peer_scores.received(source.holder.endpoint, order.bytes());
-                order_guard.finish();
+            Ok(Ending::Completed) => {
+                peer_scores.received(source.holder.endpoint, assignment.bytes());
+                guard.finish();
                 return Ok(());
             }
-            Ok(false) if silent >= SILENT_MAX => {
+            Ok(Ending::Reassigned) if silent >= SILENT_MAX => {
                 Some(SourceFailure::unreachable("it delivered nothing for several requests").into())
             }
-            Ok(false) => None,
+            Ok(Ending::Reassigned) => None,
             Err(failure @ Failure::Local(_)) => return Err(failure),
             Err(failure) => Some(failure),
         };
-        let present = self.images.present(order.hash);
-        let rest_bytes = order.without(&present.ranges).bytes();
-        let kept_bytes = order.bytes().saturating_sub(rest_bytes);
+
+        let present = self.images.present(assignment.hash);
+        let rest_bytes = assignment.without(&present.ranges).bytes();
+        let kept_bytes = assignment.bytes().saturating_sub(rest_bytes);
         peer_scores.received(source.holder.endpoint, kept_bytes);
-        // Content that arrived before the order was reassigned, and was not reported yet.
+        // Content that arrived before the assignment was reassigned, and was not reported yet.
         received.reached(kept_bytes);
         received.report();
         self.progress.send_modify(|progress| {
             progress.bytes_done = (progress.bytes_done + kept_bytes).saturating_sub(received.bytes);
         });
-        order_guard.return_order(&present.ranges);
-        failure.map_or(Ok(()), Err)
+        guard.return_assignment(&present.ranges);
+        match failure {
+            Some(failure) => Err(failure),
+            None => Ok(()),
+        }
     }
 
-    /// Requests the ranges of an order, and assembles the groups whose other blocks are on this host. If such a group
-    /// does not match its hash, the source is asked for the other blocks as well.
+    /// Requests the ranges of an assignment, and assembles the groups whose other blocks are on this host. If such a
+    /// group does not match its hash, the source is asked for the other blocks as well.
     async fn execute(
         &self,
         source: &Source,
-        order: &Order,
-        received: &mut OrderProgress<'_>,
+        assignment: &Assignment,
+        received: &mut AssignmentProgress<'_>,
     ) -> Result<(), Failure> {
-        self.request(source, order, received).await?;
-        let Some(local) = self
-            .local
-            .as_ref()
-            .filter(|local| local.blob.hash == order.hash)
-        else {
-            return Ok(());
+        self.request(source, assignment, received).await?;
+
+        let local = match &self.local {
+            Some(local) if local.blob.hash == assignment.hash => local,
+            _ => return Ok(()),
         };
-        let groups = touched_groups(&order.ranges, order.blob_bytes);
+        let groups = touched_groups(&assignment.ranges, assignment.blob_bytes);
         let beside = local.within(&groups);
         if beside.ranges.is_empty() {
             return Ok(());
@@ -116,24 +128,25 @@ impl Job {
             .gather(beside, &self.progress)
             .await
             .map_err(Failure::Local)?;
-        let present = self.images.present(order.hash);
-        let rest = Order {
+
+        let present = self.images.present(assignment.hash);
+        let rest = Assignment {
             ranges: &groups - &present.ranges,
-            ..order.clone()
+            ..assignment.clone()
         };
         self.request(source, &rest, received).await
     }
 
-    /// Requests the ranges of an order, at once or, under a rate limit, in slices.
+    /// Requests the ranges of an assignment, at once or, under a rate limit, in slices.
     async fn request(
         &self,
         source: &Source,
-        order: &Order,
-        received: &mut OrderProgress<'_>,
+        assignment: &Assignment,
+        received: &mut AssignmentProgress<'_>,
     ) -> Result<(), Failure> {
         let limits = self.images.limits();
         let peer = source.holder.endpoint;
-        let mut rest = order.clone();
+        let mut rest = assignment.clone();
         while let Some(slice) = rest.take_slice(limits.request_bytes_max(peer)) {
             limits.admit(Direction::Down, peer, slice.bytes()).await;
             if source.has_failed() {
@@ -149,8 +162,8 @@ impl Job {
     async fn request_slice(
         &self,
         source: &Source,
-        slice: &Order,
-        received: &mut OrderProgress<'_>,
+        slice: &Assignment,
+        received: &mut AssignmentProgress<'_>,
     ) -> Result<(), Failure> {
         let Some((mut content, blob_bytes)) = open_content(source, slice.request()).await? else {
             return Ok(());
@@ -228,7 +241,7 @@ async fn open_content(
 /// is wrong.
 async fn length_failure(
     source: &Source,
-    slice: &Order,
+    slice: &Assignment,
     unread: AtBlobContent,
     blob_bytes: u64,
 ) -> Failure {
@@ -248,15 +261,11 @@ async fn length_failure(
         Ok::<_, SourceFailure>(again_bytes == blob_bytes)
     };
     match proof.await {
-        Ok(true) => {
-            let hash = slice.hash;
-            let expected_bytes = slice.blob_bytes;
-            Failure::Local(FetchError::WrongSize {
-                hash,
-                expected_bytes,
-                bytes: blob_bytes,
-            })
-        }
+        Ok(true) => Failure::Local(FetchError::WrongSize {
+            hash: slice.hash,
+            expected_bytes: slice.blob_bytes,
+            bytes: blob_bytes,
+        }),
         Ok(false) => wrong_content(format!("it reports a length of {blob_bytes} bytes")).into(),
         Err(failure) => failure.into(),
     }
@@ -278,18 +287,18 @@ fn failure(source: &Source, error: &DecodeError) -> SourceFailure {
     }
 }
 
-/// Counters of the content that an order received.
-struct OrderProgress<'a> {
-    job: &'a Job,
-    order: u64,
+/// Counters of the content that an assignment received.
+struct AssignmentProgress<'a> {
+    fetch: &'a SharedFetch,
+    number: u64,
     why: Urgency,
     is_asked: bool,
     write_queue: &'a WriteQueue,
     /// Content that was read and may not be in the store yet. Each entry has a mark of the write queue, and the number
-    /// of bytes of the order that were read by then.
+    /// of bytes of the assignment that were read by then.
     unstored: VecDeque<(u64, u64)>,
     read_bytes: u64,
-    /// Bytes of the order that are in the store.
+    /// Bytes of the assignment that are in the store.
     bytes: u64,
     reported_bytes: u64,
     /// Source of the content. `moved_bytes` of it are already in the source's counter.
@@ -297,7 +306,7 @@ struct OrderProgress<'a> {
     moved_bytes: u64,
 }
 
-impl OrderProgress<'_> {
+impl AssignmentProgress<'_> {
     /// Passes an item to the write queue, and counts what has reached the store meanwhile.
     async fn read(&mut self, item: BaoContentItem) -> Result<(), BlobError> {
         let BaoContentItem::Leaf(leaf) = &item else {
@@ -329,7 +338,9 @@ impl OrderProgress<'_> {
 
     /// Records that all content up to this mark is in the store.
     fn stored(&mut self, mark: u64) {
-        while let Some((_, bytes)) = self.unstored.front().copied().filter(|(at, _)| *at <= mark) {
+        while let Some(&(at, bytes)) = self.unstored.front()
+            && at <= mark
+        {
             self.unstored.pop_front();
             self.reached(bytes);
         }
@@ -345,18 +356,18 @@ impl OrderProgress<'_> {
     fn report(&mut self) {
         let more = self.bytes - self.reported_bytes;
         if more > 0 && self.reported_bytes == 0 {
-            self.job.delivered(self.from);
+            self.fetch.delivered(self.from);
         }
         self.reported_bytes = self.bytes;
-        self.job
+        self.fetch
             .images
             .received_by_reason()
             .get_or_create(&self.why.label())
             .inc_by(more);
-        self.job
+        self.fetch
             .plan()
-            .received(self.order, self.bytes, self.job.now_ms());
-        self.job.progress.send_modify(|progress| {
+            .received(self.number, self.bytes, self.fetch.now_ms());
+        self.fetch.progress.send_modify(|progress| {
             progress.bytes_done += more;
             progress.bytes_received += more;
         });
@@ -365,7 +376,7 @@ impl OrderProgress<'_> {
     /// Adds to the counter of content received from this source.
     fn moved(&mut self, bytes: u64) {
         self.moved_bytes += bytes;
-        let limits = self.job.images.limits();
+        let limits = self.fetch.images.limits();
         limits
             .moved_bytes(Direction::Down)
             .of(self.from)
@@ -373,63 +384,65 @@ impl OrderProgress<'_> {
     }
 }
 
-impl Drop for OrderProgress<'_> {
+impl Drop for AssignmentProgress<'_> {
     fn drop(&mut self) {
         // Count the content of a request that was broken off, too.
         self.moved(self.bytes.saturating_sub(self.moved_bytes));
     }
 }
 
-/// Order that a worker executes. Dropping it returns the order to the plan, however the worker ends.
-struct OrderGuard<'a> {
-    job: &'a Job,
-    order: u64,
+/// Assignment that a worker executes. Dropping it returns the assignment to the plan, however the worker ends.
+struct AssignmentGuard<'a> {
+    fetch: &'a SharedFetch,
+    number: u64,
     reassigned: Arc<Notify>,
     has_ended: bool,
-    /// True if other workers may have new work once this order has ended.
+    /// True if other workers may have new work once this assignment has ended.
     notifies: bool,
 }
 
-impl<'a> OrderGuard<'a> {
-    fn new(job: &'a Job, order: u64) -> Self {
-        let reassigned = job.reassigned().entry(order).or_default().clone();
+impl<'a> AssignmentGuard<'a> {
+    fn new(fetch: &'a SharedFetch, number: u64) -> Self {
+        let reassigned = fetch.reassigned().entry(number).or_default().clone();
         Self {
-            job,
-            order,
+            fetch,
+            number,
             reassigned,
             has_ended: false,
             notifies: true,
         }
     }
 
-    /// Waits until the plan reassigns the order.
+    /// Waits until the plan reassigns the assignment.
     async fn wait_for_reassignment(&self) {
         self.reassigned.notified().await;
     }
 
     fn finish(mut self) {
         self.has_ended = true;
-        self.notifies = self.job.plan().finish(self.order, self.job.now_ms());
+        self.notifies = self.fetch.plan().finish(self.number, self.fetch.now_ms());
     }
 
-    fn return_order(mut self, present: &ChunkRanges) {
+    fn return_assignment(mut self, present: &ChunkRanges) {
         self.has_ended = true;
-        self.job
+        self.fetch
             .plan()
-            .return_order(self.order, present, self.job.now_ms());
+            .return_assignment(self.number, present, self.fetch.now_ms());
     }
 }
 
-impl Drop for OrderGuard<'_> {
+impl Drop for AssignmentGuard<'_> {
     fn drop(&mut self) {
-        self.job.reassigned().remove(&self.order);
+        self.fetch.reassigned().remove(&self.number);
         if !self.has_ended {
-            self.job
-                .plan()
-                .return_order(self.order, &ChunkRanges::empty(), self.job.now_ms());
+            self.fetch.plan().return_assignment(
+                self.number,
+                &ChunkRanges::empty(),
+                self.fetch.now_ms(),
+            );
         }
         if self.notifies {
-            self.job.changed.send_replace(());
+            self.fetch.changed.send_replace(());
         }
     }
 }

@@ -28,15 +28,15 @@ pub(super) struct Parallelism {
 impl Parallelism {
     /// Returns the parallelism with which a source could exceed its current rate, given in bytes per second.
     pub(super) fn needed(rate: u64, round_trip: Duration, processors: usize) -> Self {
-        let count = |number: u128| usize::try_from(number).unwrap_or(usize::MAX);
         // Each connection keeps two threads busy: one decrypts, the other verifies and writes.
         let connections_max = (processors / 2).clamp(1, CONNECTIONS_MAX);
-        let connections = count(u128::from(rate / CONNECTION_RATE) + 1).min(connections_max);
-        let streams = count(
-            u128::from(rate.max(RATE_MIN)) * round_trip.as_millis() * ROUND_TRIPS
-                / 1000
-                / STREAM_BYTES,
-        );
+        let connections = usize::try_from(rate / CONNECTION_RATE + 1)
+            .unwrap_or(usize::MAX)
+            .min(connections_max);
+
+        let in_flight_bytes =
+            u128::from(rate.max(RATE_MIN)) * round_trip.as_millis() * ROUND_TRIPS / 1000;
+        let streams = usize::try_from(in_flight_bytes / STREAM_BYTES).unwrap_or(usize::MAX);
         let workers = streams
             .saturating_add(WORKERS_PER_SOURCE * connections)
             .min(WORKERS_MAX * connections);

@@ -24,6 +24,7 @@ impl Images {
         blocking(move || store.forget_read(hash))
             .await
             .map_err(failed)?;
+
         let mut content = std::pin::pin!(self.export(hash)?);
         while let Some(bytes) = content.next().await {
             let error = match bytes {
@@ -38,7 +39,7 @@ impl Images {
             let store = self.inner.store.clone();
             blocking(move || store.doubt(part))
                 .await
-                .and_then(|doubted| doubted)
+                .flatten()
                 .map_err(failed)?;
             return Err(BlobError::Damaged {
                 hash,

@@ -21,9 +21,12 @@ impl Images {
 
     /// Length of a blob, if it is completely on this node.
     pub(super) fn complete_bytes(&self, hash: BlobHash) -> Option<u64> {
-        Some(self.present(hash))
-            .filter(Held::is_whole)
-            .map(|held| held.bytes)
+        let held = self.present(hash);
+        if held.is_whole() {
+            Some(held.bytes)
+        } else {
+            None
+        }
     }
 
     /// Seals a complete blob: flushes its content to disk before its file is marked.

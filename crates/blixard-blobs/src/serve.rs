@@ -12,7 +12,6 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use iroh::endpoint::VarInt;
-use iroh_blobs::Hash;
 use iroh_blobs::protocol::{ChunkRanges, ObserveItem, Request};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -35,7 +34,7 @@ const FAILED: VarInt = VarInt::from_u32(3);
 
 /// Maximum concurrent streams of a client that may read only some blobs: the workers of one fetch, and its questions.
 const PUBLISHED_STREAMS_MAX: u32 = 16;
-/// Maximum length of a request: several times what the ranges of the longest order take. A request with very many
+/// Maximum length of a request: several times what the ranges of the longest assignment take. A request with very many
 /// ranges would take long to read.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
 /// Longest time that a peer may leave sent data unread.
@@ -125,21 +124,28 @@ impl Server {
         let Ok(request) = postcard::from_bytes(&request) else {
             return;
         };
-        let allowed = |hash: Hash| Some(BlobHash(*hash.as_bytes())).filter(|hash| may_read(*hash));
+
         let answered = match request {
-            Request::Get(request) if request.ranges.is_blob() => match allowed(request.hash) {
-                Some(hash) => {
+            Request::Get(request) if request.ranges.is_blob() => {
+                let hash = BlobHash(*request.hash.as_bytes());
+                if may_read(hash) {
                     self.send_ranges(&mut send, hash, request.ranges[0].clone())
                         .await
+                } else {
+                    Ok(())
                 }
-                None => Ok(()),
-            },
-            Request::Observe(request) => match allowed(request.hash) {
-                Some(hash) => self.send_present(&mut send, hash).await,
-                None => Ok(()),
-            },
+            }
+            Request::Observe(request) => {
+                let hash = BlobHash(*request.hash.as_bytes());
+                if may_read(hash) {
+                    self.send_present(&mut send, hash).await
+                } else {
+                    Ok(())
+                }
+            }
             _ => Ok(()),
         };
+
         match answered {
             // For missing content, the stream ends without a byte. `finish` fails only on a closed stream, of which the
             // reader knows already.

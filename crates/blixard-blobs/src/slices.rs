@@ -1,39 +1,42 @@
-//! Splits an order into requests that are as short as a rate limit requires.
+//! Splits an assignment into requests that are as short as a rate limit requires.
 
 use iroh_blobs::protocol::{ChunkRanges, ChunkRangesExt};
 
-use super::plan::Order;
+use super::plan::Assignment;
 use super::tree::{GROUP_BYTES, spans};
 
-impl Order {
-    /// Removes the beginning of the order and returns it: at most `bytes_max` bytes, but at least one group. Returns
-    /// `None` when nothing is left.
+impl Assignment {
+    /// Removes the beginning of the assignment and returns it: at most `bytes_max` bytes, but at least one group.
+    /// Returns `None` when nothing is left.
     pub(super) fn take_slice(&mut self, bytes_max: Option<u64>) -> Option<Self> {
         let first = self.ranges.boundaries().first()?.to_bytes();
-        let mut left = bytes_max.unwrap_or(u64::MAX);
-        let cut = spans(&self.ranges, self.blob_bytes).find_map(|span| {
-            match left.checked_sub(span.end - span.start) {
-                Some(rest) => {
-                    left = rest;
-                    None
-                }
-                None => Some(span.start + left),
+        let end = match self.offset_after(bytes_max.unwrap_or(u64::MAX)) {
+            // Keep the missing blocks of a group together.
+            Some(cut) => {
+                let groups = (cut / GROUP_BYTES).max(first / GROUP_BYTES + 1);
+                groups.saturating_mul(GROUP_BYTES)
             }
-        });
-        // Keep the missing blocks of a group together.
-        let groups = |cut: u64| (cut / GROUP_BYTES).max(first / GROUP_BYTES + 1);
-        let end = cut
-            .map_or(u64::MAX, |cut| groups(cut).saturating_mul(GROUP_BYTES))
-            .min(self.blob_bytes);
-        let slice = match end < self.blob_bytes {
-            true => Self {
-                ranges: &self.ranges & &ChunkRanges::bytes(first..end),
-                ..self.clone()
-            },
-            false => self.clone(),
+            None => self.blob_bytes,
         };
+
+        let mut slice = self.clone();
+        if end < self.blob_bytes {
+            slice.ranges = &self.ranges & &ChunkRanges::bytes(first..end);
+        }
         self.ranges = &self.ranges - &slice.ranges;
         Some(slice)
+    }
+
+    /// Returns the offset in the blob at which the ranges exceed a number of bytes, if they do.
+    fn offset_after(&self, mut bytes: u64) -> Option<u64> {
+        for span in spans(&self.ranges, self.blob_bytes) {
+            let span_bytes = span.end - span.start;
+            if span_bytes > bytes {
+                return Some(span.start + bytes);
+            }
+            bytes -= span_bytes;
+        }
+        None
     }
 }
 
@@ -47,11 +50,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slices_respect_the_limit_and_cover_the_order() {
+    fn slices_respect_the_limit_and_cover_the_assignment() {
         const KIB: u64 = 1024;
         let missing =
             ChunkRanges::bytes(32 * KIB..96 * KIB) | ChunkRanges::bytes(160 * KIB..300 * KIB + 7);
-        let all = Order {
+        let all = Assignment {
             number: 1,
             hash: BlobHash([1; 32]),
             blob_bytes: 300 * KIB + 7,
@@ -66,11 +69,11 @@ mod tests {
         assert_eq!(cut(Some(1 << 30)), std::slice::from_ref(&all));
         let slices = cut(Some(64 * KIB));
         assert_eq!(
-            slices.iter().map(Order::bytes).collect::<Vec<_>>(),
+            slices.iter().map(Assignment::bytes).collect::<Vec<_>>(),
             [64 * KIB, 64 * KIB, 64 * KIB, 12 * KIB + 7]
         );
         let scattered = (0..20).map(|at| at * 40 * KIB..at * 40 * KIB + 4 * KIB);
-        let mut rest = Order {
+        let mut rest = Assignment {
             ranges: union(&scattered.collect::<Vec<_>>()),
             blob_bytes: 800 * KIB,
             ..all.clone()
@@ -83,7 +86,7 @@ mod tests {
             [32 * KIB, 32 * KIB, 16 * KIB],
             "present content counts towards the limit"
         );
-        let mut rest = Order {
+        let mut rest = Assignment {
             ranges: ChunkRanges::bytes(4 * KIB..40 * KIB),
             ..all.clone()
         };
@@ -95,8 +98,9 @@ mod tests {
             whole | slice.ranges.clone()
         });
         assert_eq!(whole, all.ranges);
-        let bare =
-            |slice: &Order| GetRequest::blob_ranges(slice.request().hash, slice.ranges.clone());
+        let bare = |slice: &Assignment| {
+            GetRequest::blob_ranges(slice.request().hash, slice.ranges.clone())
+        };
         let proofs = slices.iter().filter(|slice| slice.request() != bare(slice));
         assert_eq!(
             proofs.count(),

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::SystemTime;
 
@@ -62,9 +62,10 @@ pub struct Usage {
 impl Usage {
     /// Number of bytes that images may still take.
     pub fn left_bytes(self) -> u64 {
-        self.max_bytes.map_or(u64::MAX, |max_bytes| {
-            max_bytes.saturating_sub(self.used_bytes)
-        })
+        match self.max_bytes {
+            Some(max_bytes) => max_bytes.saturating_sub(self.used_bytes),
+            None => u64::MAX,
+        }
     }
 
     /// Checks that images may take `needed_bytes` more.
@@ -119,16 +120,10 @@ impl PendingFetches {
     }
 
     fn bytes(&self, is_counted: impl Fn(&Fetch) -> bool) -> u64 {
-        let bytes = |fetch: &Fetch| {
-            if is_counted(fetch) {
-                fetch.progress.borrow().room_bytes()
-            } else {
-                0
-            }
-        };
         self.fetches()
             .values()
-            .map(bytes)
+            .filter(|fetch| is_counted(fetch))
+            .map(|fetch| fetch.progress.borrow().room_bytes())
             .fold(0, u64::saturating_add)
     }
 }
@@ -223,12 +218,10 @@ impl Images {
             .map(|part| self.inner.store.data_path(part.hash))
             .collect();
         let computed = tokio::task::spawn_blocking(move || {
-            let written = |path: &PathBuf| {
-                std::fs::metadata(path)
-                    .and_then(|meta| meta.modified())
-                    .ok()
-            };
-            paths.iter().filter_map(written).max()
+            paths
+                .iter()
+                .filter_map(|path| std::fs::metadata(path).ok()?.modified().ok())
+                .max()
         });
         computed
             .await

@@ -87,9 +87,10 @@ impl Subtree {
 
     /// Hash of this node for these hashes of its children.
     pub(super) fn merge(&self, left: &Digest, right: &Digest) -> Digest {
-        match self.is_root() {
-            true => *merge_subtrees_root(left, right, Mode::Hash).as_bytes(),
-            false => merge_subtrees_non_root(left, right, Mode::Hash),
+        if self.is_root() {
+            *merge_subtrees_root(left, right, Mode::Hash).as_bytes()
+        } else {
+            merge_subtrees_non_root(left, right, Mode::Hash)
         }
     }
 
@@ -186,9 +187,10 @@ pub(super) fn spans(
     blob_bytes: u64,
 ) -> impl Iterator<Item = std::ops::Range<u64>> + '_ {
     let spans = ranges.boundaries().chunks(2).map(move |edges| {
-        let end = edges
-            .get(1)
-            .map_or(blob_bytes, |end| end.to_bytes().min(blob_bytes));
+        let end = match edges.get(1) {
+            Some(end) => end.to_bytes().min(blob_bytes),
+            None => blob_bytes,
+        };
         edges[0].to_bytes()..end
     });
     spans.filter(|span| span.start < span.end)

@@ -65,10 +65,11 @@ impl Uses {
     /// When the file cannot be written; then nothing has changed.
     pub async fn pin(&self, image: ImageId, is_pinned: bool) -> anyhow::Result<()> {
         let change = |kept: &mut Kept| {
-            match is_pinned {
-                true => kept.pinned.insert(image),
-                false => kept.pinned.remove(&image),
-            };
+            if is_pinned {
+                kept.pinned.insert(image);
+            } else {
+                kept.pinned.remove(&image);
+            }
         };
         self.file.change(change, |_| ()).await
     }
@@ -88,12 +89,13 @@ impl Uses {
             now.clone()
         };
         let write_old = |kept: &mut Kept| {
-            let is_news = |(image, at): (&ImageId, &UnixMs)| {
-                kept.used_at
-                    .get(image)
-                    .is_none_or(|known| at.since_ms(*known) >= WRITTEN_EVERY_MS)
-            };
-            if newest.iter().any(is_news) {
+            let is_due = newest
+                .iter()
+                .any(|(image, at)| match kept.used_at.get(image) {
+                    Some(written_at) => at.since_ms(*written_at) >= WRITTEN_EVERY_MS,
+                    None => true,
+                });
+            if is_due {
                 kept.used_at = newest;
             }
         };

@@ -74,7 +74,7 @@ impl From<BlobError> for Failure {
 type Failed = BTreeMap<EndpointId, Option<SourceFailure>>;
 
 /// One fetch, shared by the workers of all sources.
-pub(super) struct Job {
+pub(super) struct SharedFetch {
     pub(super) images: Images,
     /// Write queue of each blob for received content.
     blobs: BTreeMap<BlobHash, WriteQueue>,
@@ -83,7 +83,7 @@ pub(super) struct Job {
     plan: Mutex<Plan>,
     /// Notifies when the plan may have new work for the workers.
     pub(super) changed: watch::Sender<()>,
-    /// Signals that reassign an order, by the order's number.
+    /// Signals that reassign an assignment, by the assignment's number.
     reassigned: Mutex<BTreeMap<u64, Arc<Notify>>>,
     failed: watch::Sender<Failed>,
     pub(super) progress: watch::Sender<Progress>,
@@ -92,7 +92,7 @@ pub(super) struct Job {
     begun: Instant,
 }
 
-impl Job {
+impl SharedFetch {
     pub(super) fn new(
         images: Images,
         blobs: &[Blob],
@@ -104,16 +104,18 @@ impl Job {
         // harm.
         let _ = getrandom::fill(&mut seed);
         let plan = Plan::new(images.inner.transport.id(), blobs, u64::from_le_bytes(seed));
-        let part = |blob: &Blob| Part {
-            hash: blob.hash,
-            bytes: blob.bytes,
-        };
-        let write_queue =
-            |blob: &Blob| (blob.hash, WriteQueue::new(&images.inner.store, part(blob)));
-        let blobs = blobs.iter().map(write_queue).collect();
+
+        let mut write_queues = Vec::new();
+        for blob in blobs {
+            let part = Part {
+                hash: blob.hash,
+                bytes: blob.bytes,
+            };
+            write_queues.push((blob.hash, WriteQueue::new(&images.inner.store, part)));
+        }
         Self {
             images,
-            blobs,
+            blobs: write_queues.into_iter().collect(),
             local,
             plan: Mutex::new(plan),
             changed: watch::Sender::new(()),
@@ -128,12 +130,12 @@ impl Job {
     /// Checks that the disk has space for `bytes` more. The file system is asked only now and then, because that takes
     /// longer than many requests.
     pub(super) async fn check_space(&self, bytes: u64) -> Result<(), NoSpace> {
-        let take = |unchecked_bytes: u64| unchecked_bytes.checked_sub(bytes);
-        if self
-            .unchecked_bytes
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, take)
-            .is_err()
-        {
+        let deducted =
+            self.unchecked_bytes
+                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+                    left.checked_sub(bytes)
+                });
+        if deducted.is_err() {
             self.images.check_space(bytes).await?;
             self.unchecked_bytes
                 .store(SPACE_CHECK_BYTES, Ordering::Relaxed);
@@ -197,9 +199,8 @@ impl Job {
     /// Waits until every source has failed and none has delivered anything since. Returns the failures.
     pub(super) async fn exhausted(&self) -> Vec<(EndpointId, SourceFailure)> {
         let mut failed = self.failed.subscribe();
-        let have_all = |failed: &Failed| !failed.is_empty() && failed.values().all(Option::is_some);
         let failed = failed
-            .wait_for(have_all)
+            .wait_for(|failed| !failed.is_empty() && failed.values().all(Option::is_some))
             .await
             .expect("the sender lives in self");
         failed
@@ -270,10 +271,13 @@ impl Job {
     ) -> Result<(), Failure> {
         self.place(source);
         let mut polling = JoinSet::new();
-        let job = self.clone();
-        let assigned = source.clone();
-        let poll = async move { job.poll_ranges(&assigned).await };
-        tasks::spawn_in(&mut polling, poll);
+        let fetch = self.clone();
+        let polled = source.clone();
+        tasks::spawn_in(
+            &mut polling,
+            async move { fetch.poll_ranges(&polled).await },
+        );
+
         let mut workers = JoinSet::new();
         let mut dials = JoinSet::new();
         let mut started = Parallelism {
@@ -283,25 +287,27 @@ impl Job {
         let mut grow = |workers: &mut JoinSet<_>| {
             let needed = self.parallelism(source);
             while started.workers < needed.workers {
-                let job = self.clone();
+                let fetch = self.clone();
                 let source = source.clone();
-                workers.spawn(async move { job.work(&source).await });
+                workers.spawn(async move { fetch.work(&source).await });
                 started.workers += 1;
             }
             while started.connections < needed.connections {
-                let job = self.clone();
+                let fetch = self.clone();
                 let source = source.clone();
-                dials
-                    .spawn(async move { source.add_connection(&job.images.inner.transport).await });
+                dials.spawn(
+                    async move { source.add_connection(&fetch.images.inner.transport).await },
+                );
                 started.connections += 1;
             }
         };
         grow(&mut workers);
         for _ in 0..DEMAND_WORKERS_PER_SOURCE {
-            let job = self.clone();
+            let fetch = self.clone();
             let source = source.clone();
-            workers.spawn(async move { job.work_for_readers(&source).await });
+            workers.spawn(async move { fetch.work_for_readers(&source).await });
         }
+
         let mut changes = Changes::of(self, source);
         let mut result = Ok(());
         loop {
@@ -313,14 +319,18 @@ impl Job {
                     Some(Ok(Err(failure))) => failure,
                     Some(Err(error)) => panicked(&error),
                 },
-                Some(ended) = polling.join_next() => ended.map_or_else(|error| panicked(&error), Failure::Source),
+                Some(ended) = polling.join_next() => match ended {
+                    Ok(failure) => Failure::Source(failure),
+                    Err(error) => panicked(&error),
+                },
                 () = changes.next(), if !source_counter.counts => continue,
                 () = tokio::time::sleep(GROW_EVERY) => {
                     grow(&mut workers);
                     continue;
                 }
             };
-            // The other workers end on their own: they keep what they verified, and take no more orders.
+
+            // The other workers end on their own: they keep what they verified, and take no more assignments.
             source.fail();
             self.plan().fail(source.holder.endpoint);
             self.changed.send_replace(());
@@ -412,11 +422,11 @@ impl Job {
             if source.has_failed() || self.is_done() {
                 return Ok(());
             }
-            let order = self
+            let assignment = self
                 .plan()
                 .take_demanded(source.holder.endpoint, self.now_ms());
-            match order {
-                Some(order) => self.fetch_order(source, order).await?,
+            match assignment {
+                Some(assignment) => self.carry_out(source, assignment).await?,
                 // The other workers ask the plan regularly as well, and signal when that changes something.
                 None => drop(timeout(RECHECK_EVERY, changes.next()).await),
             }
@@ -450,12 +460,12 @@ impl Job {
             }
             match next {
                 Next::Done => return Ok(()),
-                Next::Fetch(order) => {
-                    self.fetch_order(source, order).await?;
+                Next::Fetch(assignment) => {
+                    self.carry_out(source, assignment).await?;
                     continue;
                 }
-                // The plan returns this once, perhaps before the worker has begun with the order. `Notify` stores the
-                // signal until then.
+                // The plan returns this once, perhaps before the worker has begun with the assignment. `Notify` stores
+                // the signal until then.
                 Next::Reassign(number) => self.reassigned().entry(number).or_default().notify_one(),
                 Next::Wait => {}
                 Next::Starve => {
@@ -478,9 +488,9 @@ struct Changes {
 }
 
 impl Changes {
-    fn of(job: &Job, source: &Source) -> Self {
+    fn of(fetch: &SharedFetch, source: &Source) -> Self {
         Self {
-            of_plan: job.changed.subscribe(),
+            of_plan: fetch.changed.subscribe(),
             of_source: source.learned.subscribe(),
         }
     }

@@ -108,10 +108,12 @@ impl WriteQueue {
         }
         self.write_up_to(mark);
         let mut stored = self.0.stored.subscribe();
-        let is_there =
-            |stored: &Result<u64, String>| stored.as_ref().map_or(true, |stored| *stored >= mark);
         let stored = stored
-            .wait_for(is_there)
+            .wait_for(|stored| match stored {
+                Ok(reached) => *reached >= mark,
+                // After a failure, the mark is never reached.
+                Err(_) => true,
+            })
             .await
             .expect("the sender lives in self")
             .clone();

@@ -78,6 +78,7 @@ pub fn check_database(path: &Path, next_step: &str) -> anyhow::Result<()> {
     if length == 0 {
         return Err(Damage::missing(path, next_step).into());
     }
+
     let damaged = |detail: String| Damage::new(path, format!("is damaged: {detail}"), next_step);
     let check = || Database::open(path).map(|mut db| db.check_integrity());
     // The database panics on some content that none of its releases has written.

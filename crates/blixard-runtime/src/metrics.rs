@@ -45,7 +45,7 @@ fn request_times() -> Histogram {
     Histogram::new(exponential_buckets(0.0005, 2.0, 16))
 }
 
-/// Buckets from 10 ms to 82 s, for the time from a launch order to a running guest.
+/// Buckets from 10 ms to 82 s, for the time from a launch request to a running guest.
 fn launch_times() -> Histogram {
     Histogram::new(exponential_buckets(0.01, 2.0, 14))
 }
@@ -220,9 +220,9 @@ impl Builder {
     /// Registers counters by outcome. Both exist from the start, because a rate of failures needs an initial zero.
     fn outcomes(&mut self, name: &str, help: &str) -> Counters<1> {
         let outcomes = self.register_metric(name, help, Counters::default());
-        [true, false]
-            .into_iter()
-            .for_each(|is_done| drop(outcomes.get_or_create(&outcome(is_done))));
+        for is_done in [true, false] {
+            drop(outcomes.get_or_create(&outcome(is_done)));
+        }
         outcomes
     }
 
@@ -238,9 +238,9 @@ impl Builder {
         Family<Labels<1>, M>: Metric,
     {
         let states = self.register_metric(name, help, Family::default());
-        values
-            .iter()
-            .for_each(|value| drop(states.get_or_create(&[(label, (*value).into())])));
+        for value in values {
+            drop(states.get_or_create(&[(label, (*value).into())]));
+        }
         states
     }
 

@@ -17,35 +17,41 @@ static WRITES: AtomicU64 = AtomicU64::new(0);
 /// # Errors
 /// When the file cannot be written.
 pub fn write_private(path: &Path, content: &[u8]) -> anyhow::Result<()> {
-    let write = || -> std::io::Result<()> {
-        if let Some(parent) = path.parent() {
-            DirBuilder::new()
-                .recursive(true)
-                .mode(0o700)
-                .create(parent)?;
-        }
-        // Each write has its own temporary file, because two writers may write the same file at once.
-        let number = WRITES.fetch_add(1, Ordering::Relaxed);
-        let fresh = path.with_extension(format!("fresh-{}-{number}", std::process::id()));
-        let mut file = OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&fresh)?;
-        let written = file.write_all(content).and_then(|()| file.sync_all());
-        let written = written.and_then(|()| std::fs::rename(&fresh, path));
-        if written.is_err() {
-            // On a full disk, each retry would leave another file, and take the space that becomes free.
-            let _ = std::fs::remove_file(&fresh);
-        }
-        written?;
-        if let Some(parent) = path.parent() {
-            std::fs::File::open(parent)?.sync_all()?;
-        }
-        Ok(())
-    };
-    write().with_context(|| format!("write {}", path.display()))
+    write_and_rename(path, content).with_context(|| format!("write {}", path.display()))
+}
+
+fn write_and_rename(path: &Path, content: &[u8]) -> std::io::Result<()> {
+    if let Some(parent) = path.parent() {
+        DirBuilder::new()
+            .recursive(true)
+            .mode(0o700)
+            .create(parent)?;
+    }
+
+    // Each write has its own temporary file, because two writers may write the same file at once.
+    let number = WRITES.fetch_add(1, Ordering::Relaxed);
+    let fresh = path.with_extension(format!("fresh-{}-{number}", std::process::id()));
+    let mut file = OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(true)
+        .mode(0o600)
+        .open(&fresh)?;
+    let written = file
+        .write_all(content)
+        .and_then(|()| file.sync_all())
+        .and_then(|()| std::fs::rename(&fresh, path));
+    if let Err(error) = written {
+        // On a full disk, each retry would leave another file, and take the space that becomes free.
+        let _ = std::fs::remove_file(&fresh);
+        return Err(error);
+    }
+
+    // The new name is durable only once its folder is flushed.
+    if let Some(parent) = path.parent() {
+        std::fs::File::open(parent)?.sync_all()?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

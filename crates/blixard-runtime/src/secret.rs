@@ -82,12 +82,16 @@ fn ticket_in(word: &str, is_in_ticket: bool) -> Option<usize> {
     if word.len() < TICKET_CHARS_MIN {
         return None;
     }
-    let start = word.to_ascii_lowercase().find(PREFIX);
-    let whole = start.filter(|start| word.len() - start >= PREFIX.len() + TICKET_CHARS_MIN);
+    if let Some(start) = word.to_ascii_lowercase().find(PREFIX)
+        && word.len() - start >= PREFIX.len() + TICKET_CHARS_MIN
+    {
+        return Some(start);
+    }
+
     // Long names have letters only.
     let has_digit = word.bytes().any(|byte| byte.is_ascii_digit());
     let is_part = is_in_ticket || (word.len() > ID_CHARS_MAX && is_base32(word) && has_digit);
-    whole.or(is_part.then_some(0))
+    if is_part { Some(0) } else { None }
 }
 
 fn is_base32(word: &str) -> bool {

@@ -82,9 +82,10 @@ fn started(runtime: &Mutex<Option<Runtime>>, name: &str) -> Handle {
             .inspect_err(|error| tracing::warn!(%error, name, "failed to start threads"))
             .ok();
     }
-    runtime
-        .as_ref()
-        .map_or_else(Handle::current, |runtime| runtime.handle().clone())
+    match &*runtime {
+        Some(runtime) => runtime.handle().clone(),
+        None => Handle::current(),
+    }
 }
 
 /// Returns the time until the next whole second of this process. Loops that wait this long run together, and wake

@@ -22,7 +22,9 @@ fn pasted_character(line: &str) -> Option<String> {
     let mut is_escaped = false;
     for (c, column) in line.chars().zip(1..) {
         if let Some(open) = quote {
-            quote = quote.filter(|_| c != open || is_escaped);
+            if c == open && !is_escaped {
+                quote = None;
+            }
             is_escaped = open == '"' && c == '\\' && !is_escaped;
             continue;
         }

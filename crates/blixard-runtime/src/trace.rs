@@ -32,11 +32,13 @@ impl TraceContext {
     pub fn current() -> Option<Self> {
         let context = Span::current().context();
         let span = context.span().span_context().clone();
-        let ids = || Self {
+        if !span.is_valid() {
+            return None;
+        }
+        Some(Self {
             trace: span.trace_id().to_bytes(),
             span: span.span_id().to_bytes(),
-        };
-        span.is_valid().then(ids)
+        })
     }
 }
 

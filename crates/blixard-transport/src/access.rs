@@ -90,8 +90,10 @@ impl AccessList {
 
     /// Replaces the clients that may use the control API, and their roles.
     pub fn set_clients(&self, clients: impl IntoIterator<Item = (EndpointId, ClientRole)>) {
-        let permanent = |(key, role)| (key, vec![RoleGrant::new(role, None, None)]);
-        self.set_grants(clients.into_iter().map(permanent));
+        let grants = clients
+            .into_iter()
+            .map(|(key, role)| (key, vec![RoleGrant::new(role, None, None)]));
+        self.set_grants(grants);
     }
 
     /// Replaces the clients and all their grants. This node's clock ends a grant, so that needs no leader.
@@ -182,9 +184,10 @@ impl AccessList {
             .passes
             .get(pass)
             .is_some_and(|end| end.is_none_or(|end| end > clock::now()));
-        (!is_valid).then_some(
-            "the relay's cluster does not accept this ticket: it is invalid or has expired",
-        )
+        if is_valid {
+            return None;
+        }
+        Some("the relay's cluster does not accept this ticket: it is invalid or has expired")
     }
 
     /// Returns everything that may use this cluster's relays: the known keys, and the passes with their expiry.
@@ -244,10 +247,16 @@ impl AccessList {
                 | Protocol::Values
                 | Protocol::Replicas
                 | Protocol::Guests,
-            ) => (!self.is_member(key)).then_some("this key is not a member of the cluster"),
+            ) => {
+                if self.is_member(key) {
+                    None
+                } else {
+                    Some("this key is not a member of the cluster")
+                }
+            }
             Some(Protocol::Api) => match &self.grants(key)[..] {
                 [] => Some("this client key is not known to the cluster"),
-                grants if grants.iter().any(|it| it.holds_at(clock::now())) => None,
+                grants if grants.iter().any(|grant| grant.holds_at(clock::now())) => None,
                 _ => Some("the role of this client key has expired"),
             },
             None => Some("unknown protocol"),

@@ -53,7 +53,7 @@ impl ConnectionSlots {
         key: EndpointId,
         is_member: bool,
     ) -> Result<ConnectionSlot, &'static str> {
-        let (a_key_max, all_max) = match protocol {
+        let (per_key_max, all_max) = match protocol {
             Protocol::Join if is_member => (CONNECTIONS_PER_MEMBER_MAX, usize::MAX),
             Protocol::Join
             | Protocol::Login
@@ -70,22 +70,25 @@ impl ConnectionSlots {
             | Protocol::Replicas
             | Protocol::Guests => (CONNECTIONS_PER_MEMBER_MAX, usize::MAX),
         };
+
         let mut taken = self.taken.lock();
         let of = (protocol, key, all_max < usize::MAX);
-        if taken.get(&of).is_some_and(|count| *count >= a_key_max) {
+        if taken.get(&of).is_some_and(|count| *count >= per_key_max) {
             return Err("this key has too many connections open: close some");
         }
-        let all = || {
-            let counted = taken
+        if all_max < usize::MAX {
+            let all: usize = taken
                 .iter()
-                .filter(|((other, _, is_limited), _)| *other == protocol && *is_limited);
-            counted.map(|(_, count)| count).sum::<usize>()
-        };
-        if all_max < usize::MAX && all() >= all_max {
-            return Err(
-                "too many connections are open at this node: try again, or use another node",
-            );
+                .filter(|((other, _, is_limited), _)| *other == protocol && *is_limited)
+                .map(|(_, count)| count)
+                .sum();
+            if all >= all_max {
+                return Err(
+                    "too many connections are open at this node: try again, or use another node",
+                );
+            }
         }
+
         *taken.entry(of).or_default() += 1;
         Ok(ConnectionSlot {
             taken: self.taken.clone(),

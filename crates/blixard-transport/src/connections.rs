@@ -35,10 +35,9 @@ const RESTARTED: &[u8] = b"the peer was restarted";
 
 /// Closes a connection if its peer sends nothing. A live process sends keep-alive packets.
 async fn close_if_silent(connection: Connection) {
-    let heard = || connection.stats().udp_rx.datagrams;
-    let before = heard();
+    let received_before = connection.stats().udp_rx.datagrams;
     tokio::time::sleep(RAFT_KEEP_ALIVE + KEEP_ALIVE).await;
-    if heard() == before {
+    if connection.stats().udp_rx.datagrams == received_before {
         connection.close(0u32.into(), RESTARTED);
     }
 }
@@ -132,19 +131,20 @@ impl PeerDials {
         peer: EndpointId,
         protocol: Protocol,
     ) -> Result<Connection, ConnectError> {
-        let mut peer_backoff = match self.is_silent.load(Ordering::Relaxed) {
-            true => Some(self.peer_backoff.lock().await),
-            false => None,
+        let mut peer_backoff = if self.is_silent.load(Ordering::Relaxed) {
+            Some(self.peer_backoff.lock().await)
+        } else {
+            None
         };
-        if let Some(peer_backoff) = peer_backoff
-            .as_ref()
-            .filter(|peer_backoff| peer_backoff.not_before > Some(Instant::now()))
+        if let Some(peer_backoff) = &peer_backoff
+            && peer_backoff.not_before > Some(Instant::now())
         {
             return Err(ConnectError::BackingOff {
                 peer: peer.short(),
                 reason: peer_backoff.reason.clone(),
             });
         }
+
         let dialled = dial(endpoint, address, peer, protocol).await;
         let unanswered = match &dialled {
             Err(ConnectError::Unreachable { reason, .. }) => Some(reason.clone()),
@@ -153,14 +153,16 @@ impl PeerDials {
         self.is_silent
             .store(unanswered.is_some(), Ordering::Relaxed);
         self.set_last_failure(dialled.as_ref().err().map(DialFailure::of));
+
         if let Some(peer_backoff) = &mut peer_backoff {
-            peer_backoff.failures = if unanswered.is_some() {
-                peer_backoff.failures + 1
+            if unanswered.is_some() {
+                peer_backoff.failures += 1;
+                let wait = backoff::after(peer_backoff.failures, BACKOFF_MIN, BACKOFF_MAX);
+                peer_backoff.not_before = Some(Instant::now() + wait);
             } else {
-                0
-            };
-            let wait = || backoff::after(peer_backoff.failures, BACKOFF_MIN, BACKOFF_MAX);
-            peer_backoff.not_before = unanswered.is_some().then(|| Instant::now() + wait());
+                peer_backoff.failures = 0;
+                peer_backoff.not_before = None;
+            }
             peer_backoff.reason = unanswered.unwrap_or_default();
         }
         dialled
@@ -280,6 +282,7 @@ impl Connections {
         let weak_slot = Arc::downgrade(&slot);
         let mut slot = slot.lock_owned().await;
         slot.uses += 1;
+
         let peer_dials = self.dials.lock().entry(peer).or_default().clone();
         if let Some(connection) = &slot.connection {
             if connection.close_reason().is_none() {
@@ -294,6 +297,7 @@ impl Connections {
             }
             slot.connection = None;
         }
+
         if slot.not_before.is_some_and(|time| time > Instant::now()) {
             let peer = peer.short();
             return Err(match slot.last_failure.clone() {
@@ -305,12 +309,14 @@ impl Connections {
                 },
             });
         }
+
         let id = iroh::EndpointId::from_bytes(&peer.0).map_err(|_| ConnectError::BadKey(peer))?;
         // Pass the known addresses here: while an earlier lookup of another kind runs, the endpoint starts no new
         // one.
-        let known = address_book.get_endpoint_info(id);
-        let mut address =
-            known.map_or_else(|| EndpointAddr::new(id), |known| known.to_endpoint_addr());
+        let mut address = match address_book.get_endpoint_info(id) {
+            Some(known) => known.to_endpoint_addr(),
+            None => EndpointAddr::new(id),
+        };
         if slot.failures > 0 {
             // The peer's relay may be gone. Also try the relays at which the peer may be now.
             address = relays
@@ -318,6 +324,7 @@ impl Connections {
                 .into_iter()
                 .fold(address, EndpointAddr::with_relay_url);
         }
+
         let endpoint = endpoint.clone();
         // The dial runs in its own task and continues when the caller gives up. Otherwise a caller with a short time
         // limit, such as a heartbeat, would interrupt every attempt on a slow link or a busy host, and never get a

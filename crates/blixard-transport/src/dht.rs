@@ -72,9 +72,10 @@ impl RecordCheck {
         let info = EndpointInfo::from_parts(self.key.public(), data.clone());
         let failure = info.to_pkarr_signed_packet(&self.key, 0).err();
         let had_failed = self.has_failed.swap(failure.is_some(), Ordering::Relaxed);
-        failure
-            .filter(|_| !had_failed)
-            .map(|error| format!("{error:#}"))
+        if had_failed {
+            return None;
+        }
+        failure.map(|error| format!("{error:#}"))
     }
 }
 
@@ -168,10 +169,10 @@ impl Transport {
             .resolve(id)
             .take_until(tokio::time::sleep(time_limit))
             .filter_map(|found| async {
-                let item = found
-                    .ok()?
-                    .ok()
-                    .filter(|item| item.provenance() != MemoryLookup::PROVENANCE)?;
+                let item = found.ok()?.ok()?;
+                if item.provenance() == MemoryLookup::PROVENANCE {
+                    return None;
+                }
                 // The library names this source after the format of its records.
                 let by = if item.provenance() == "pkarr" {
                     "dht"

@@ -49,7 +49,10 @@ pub struct Domain {
 impl fmt::Display for Domain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{PREFIX}{}", self.name)?;
-        self.server.map_or(Ok(()), |server| write!(f, "@{server}"))
+        if let Some(server) = self.server {
+            write!(f, "@{server}")?;
+        }
+        Ok(())
     }
 }
 
@@ -66,21 +69,14 @@ impl FromStr for Domain {
         let (name, server) = match rest.split_once('@') {
             None => (rest, None),
             Some((name, server)) => {
-                let with_port = server.parse::<IpAddr>().map(|ip| SocketAddr::new(ip, PORT));
-                (
-                    name,
-                    Some(
-                        with_port
-                            .or_else(|_| server.parse())
-                            .with_context(expected)?,
-                    ),
-                )
+                let server = match server.parse::<IpAddr>() {
+                    Ok(ip) => SocketAddr::new(ip, PORT),
+                    Err(_) => server.parse().with_context(expected)?,
+                };
+                (name, Some(server))
             }
         };
-        let is_label = |label: &str| {
-            let is_letter = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
-            (1..=LABEL_BYTES_MAX).contains(&label.len()) && label.chars().all(is_letter)
-        };
+
         let name = name.strip_suffix('.').unwrap_or(name);
         ensure!(
             name.len() <= NAME_BYTES_MAX && name.split('.').all(is_label),
@@ -140,6 +136,13 @@ impl Domain {
                 .collect(),
         ))
     }
+}
+
+fn is_label(label: &str) -> bool {
+    (1..=LABEL_BYTES_MAX).contains(&label.len())
+        && label
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_')
 }
 
 /// Returns the value of a node's TXT record, with as many addresses as fit. If the node has public addresses, the

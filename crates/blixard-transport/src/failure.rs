@@ -70,15 +70,20 @@ pub fn endpoint_panic() -> impl Future<Output = String> {
     let previous = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         previous(panic);
-        if let Some(location) = panic
-            .location()
-            .filter(|location| is_endpoint_source(location.file()))
+        if let Some(location) = panic.location()
+            && is_endpoint_source(location.file())
         {
             let text = format!(
                 "{} at {location}",
                 panic.payload_as_str().unwrap_or("a panic")
             );
-            report.send_if_modified(|first| first.is_none() && first.replace(text).is_none());
+            report.send_if_modified(|first| {
+                if first.is_some() {
+                    return false;
+                }
+                *first = Some(text);
+                true
+            });
         }
     }));
 

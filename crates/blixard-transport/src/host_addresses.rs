@@ -90,9 +90,9 @@ fn unique_local(interfaces: &BTreeMap<IpAddr, bool>, bound: &[SocketAddr]) -> Ve
         .iter()
         .filter(|bound| bound.is_ipv6() && bound.ip().is_unspecified() && bound.port() != 0);
     let ports: Vec<u16> = open.map(SocketAddr::port).collect();
-    let is_unique_local = |ip: &&IpAddr| matches!(ip, IpAddr::V6(v6) if v6.is_unique_local());
-    let found = interfaces.keys().filter(is_unique_local);
-    found
+    interfaces
+        .keys()
+        .filter(|ip| matches!(ip, IpAddr::V6(v6) if v6.is_unique_local()))
         .flat_map(|ip| ports.iter().map(|port| SocketAddr::new(*ip, *port)))
         .collect()
 }

@@ -388,11 +388,9 @@ impl Transport {
     /// Stops all handlers, then closes the endpoint, which notifies the peers at once.
     pub async fn close(&self) {
         self.inner.ended_tasks.closing.cancel();
-        self.inner
-            .neighbours
-            .get()
-            .into_iter()
-            .for_each(Neighbours::stop);
+        if let Some(neighbours) = self.inner.neighbours.get() {
+            neighbours.stop();
+        }
         self.inner.mapping.close();
         let acceptor = self.inner.acceptor.lock().take();
         if let Some(acceptor) = acceptor {

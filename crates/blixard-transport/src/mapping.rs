@@ -170,15 +170,18 @@ impl Shared {
             return None;
         };
         let ip = *source.ip();
+        if !is_private(ip.into()) || ip.is_loopback() {
+            return None;
+        }
+
         let mut bound = self.endpoint.bound_sockets().into_iter();
         let port = bound.find_map(|bound| match bound {
             SocketAddr::V4(bound) if bound.ip().is_unspecified() || *bound.ip() == ip => {
                 Some(bound.port())
             }
             _ => None,
-        });
-        port.filter(|_| is_private(ip.into()) && !ip.is_loopback())
-            .map(|port| SocketAddrV4::new(ip, port))
+        })?;
+        Some(SocketAddrV4::new(ip, port))
     }
 }
 

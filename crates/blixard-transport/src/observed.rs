@@ -65,36 +65,37 @@ fn external(
     reports: &[(EndpointId, SocketAddr, Instant)],
     own: &[SocketAddr],
 ) -> BTreeSet<SocketAddr> {
-    let foreign = || {
-        reports
-            .iter()
-            .map(|(_, address, at)| (*address, *at))
-            .filter(|(address, _)| !own.contains(address))
-    };
-    let latest = |is_v4: bool| {
-        foreign()
-            .map(|(address, _)| address)
-            .rfind(|address| address.is_ipv4() == is_v4)
-    };
-    let one_port = |latest: &SocketAddr| {
-        let mut recent = foreign().filter(|(_, at)| at.elapsed() < CONTRADICTS_FOR);
-        recent.all(|(other, _)| other.ip() != latest.ip() || other == *latest)
-    };
-    [true, false]
-        .into_iter()
-        .filter_map(latest)
-        .filter(one_port)
-        .collect()
+    let foreign = reports
+        .iter()
+        .map(|(_, address, at)| (*address, *at))
+        .filter(|(address, _)| !own.contains(address));
+
+    let mut selected = BTreeSet::new();
+    for is_v4 in [true, false] {
+        let newest = foreign
+            .clone()
+            .rfind(|(address, _)| address.is_ipv4() == is_v4);
+        let Some((newest, _)) = newest else {
+            continue;
+        };
+        let has_other_port = foreign.clone().any(|(other, at)| {
+            at.elapsed() < CONTRADICTS_FOR && other.ip() == newest.ip() && other != newest
+        });
+        if !has_other_port {
+            selected.insert(newest);
+        }
+    }
+    selected
 }
 
 /// Returns true for a host that reaches the internet over IPv4 only through a NAT, judged by its own addresses.
 fn needs_nat(own: &[SocketAddr]) -> bool {
-    let v4 = || {
-        own.iter()
-            .map(SocketAddr::ip)
-            .filter(|ip| ip.is_ipv4() && !ip.is_loopback())
-    };
-    v4().next().is_some() && v4().all(is_private)
+    let mut v4 = own
+        .iter()
+        .map(SocketAddr::ip)
+        .filter(|ip| ip.is_ipv4() && !ip.is_loopback())
+        .peekable();
+    v4.peek().is_some() && v4.all(is_private)
 }
 
 /// Returns the address from which the peer's packets arrive. None when they come through a relay.
@@ -109,8 +110,10 @@ pub fn address_of_peer(connection: &Connection) -> Option<SocketAddr> {
     };
     let address = SocketAddr::new(address.ip().to_canonical(), address.port());
     let is_link_local = matches!(address, SocketAddr::V6(v6) if v6.ip().is_unicast_link_local());
-    (!address.ip().is_loopback() && !address.ip().is_unspecified() && !is_link_local)
-        .then_some(address)
+    if address.ip().is_loopback() || address.ip().is_unspecified() || is_link_local {
+        return None;
+    }
+    Some(address)
 }
 
 impl Shared {

@@ -148,18 +148,20 @@ pub(super) fn devices_with_router() -> HashSet<String> {
         .iter()
         .filter_map(|path| std::fs::read_to_string(path).ok())
         .collect::<Vec<_>>();
-    let lines = texts.iter().flat_map(|text| text.lines());
-    let devices = lines.filter_map(|line| {
+    let mut devices = HashSet::new();
+    for line in texts.iter().flat_map(|text| text.lines()) {
         let words: Vec<&str> = line.split_whitespace().collect();
         let (device, router) = match words.len() {
             11 => (words[0], words[2]),
             10 => (words[9], words[4]),
-            _ => return None,
+            _ => continue,
         };
-        (router.bytes().any(|digit| digit != b'0') && router != "Gateway")
-            .then(|| device.to_owned())
-    });
-    devices.collect()
+        let is_header = router == "Gateway";
+        if !is_header && router.bytes().any(|digit| digit != b'0') {
+            devices.insert(device.to_owned());
+        }
+    }
+    devices
 }
 
 fn contains(route: &Route, ip: IpAddr) -> bool {
@@ -205,8 +207,10 @@ fn route(line: &str, has_neighbours: &dyn Fn(&str) -> bool) -> Option<Route> {
         }
         _ => return None,
     };
-    let is_useful = flags & REJECTS == 0;
-    is_useful.then(|| Route {
+    if flags & REJECTS != 0 {
+        return None;
+    }
+    Some(Route {
         network,
         prefix,
         has_neighbours: !is_behind_router && has_neighbours(device),

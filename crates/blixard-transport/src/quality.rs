@@ -133,27 +133,30 @@ impl PathHistory {
             // The loss of the old path says nothing about the new one.
             *known = first();
         }
+
         if at.duration_since(known.begun) >= RECENT {
             known.before = Some(std::mem::take(&mut known.now));
             known.begun = at;
         }
         known.now = known.now.with(new, u64::saturating_add);
+
         let sum = known
             .now
             .with(known.before.unwrap_or_default(), u64::saturating_add);
-        let time = at.duration_since(known.begun)
-            + if known.before.is_some() {
-                RECENT
-            } else {
-                Duration::ZERO
-            };
-        let a_second = |bytes: u64| bytes / time.as_secs().max(1);
-        let lost_permille = (sum.sent_packets >= LOSS_PACKETS_MIN)
-            .then(|| (sum.lost_packets.saturating_mul(1000) / sum.sent_packets).min(1000) as u32);
+        let mut time = at.duration_since(known.begun);
+        if known.before.is_some() {
+            time += RECENT;
+        }
+        let seconds = time.as_secs().max(1);
+        let lost_permille = if sum.sent_packets >= LOSS_PACKETS_MIN {
+            Some((sum.lost_packets.saturating_mul(1000) / sum.sent_packets).min(1000) as u32)
+        } else {
+            None
+        };
         let recent = Recent {
             lost_permille,
-            sent_bytes_per_s: a_second(sum.sent_bytes),
-            received_bytes_per_s: a_second(sum.received_bytes),
+            sent_bytes_per_s: sum.sent_bytes / seconds,
+            received_bytes_per_s: sum.received_bytes / seconds,
         };
         (known.since, recent)
     }
@@ -180,23 +183,23 @@ struct PathFacts {
     last_failure: Option<DialFailure>,
 }
 
+/// Lists the first few addresses of a peer, and counts the others.
+fn addresses_text(known: &PathFacts) -> String {
+    let named: Vec<String> = known
+        .addresses
+        .iter()
+        .take(NAMED_MAX)
+        .map(ToString::to_string)
+        .collect();
+    let named = named.join(", ");
+    match known.addresses.len().saturating_sub(NAMED_MAX) {
+        0 => named,
+        more => format!("{named} and {more} more"),
+    }
+}
+
 /// Explains in one sentence why the path is not better. None for a direct path.
 fn why_no_better(path: PathKind, known: &PathFacts) -> Option<String> {
-    let addresses = || {
-        let more = known.addresses.len().saturating_sub(NAMED_MAX);
-        let named = known
-            .addresses
-            .iter()
-            .take(NAMED_MAX)
-            .map(ToString::to_string)
-            .collect::<Vec<_>>()
-            .join(", ");
-        if more == 0 {
-            named
-        } else {
-            format!("{named} and {more} more")
-        }
-    };
     let reason = match (path, &known.last_failure) {
         (PathKind::Lan | PathKind::DirectV6 | PathKind::DirectV4, _) => return None,
         (PathKind::PeerRelay | PathKind::Relay, _) if known.addresses.is_empty() => {
@@ -214,11 +217,11 @@ fn why_no_better(path: PathKind, known: &PathFacts) -> Option<String> {
         {
             format!(
                 "only its private addresses are known ({}): its NAT uses a different port for each peer, or no peer outside its network has connected to it",
-                addresses()
+                addresses_text(known)
             )
         }
         (PathKind::PeerRelay | PathKind::Relay, _) => {
-            format!("it has not answered at {}", addresses())
+            format!("it has not answered at {}", addresses_text(known))
         }
         (PathKind::None, Some(DialFailure::Refused(reason))) => {
             format!("it refuses this node: {reason}")
@@ -230,7 +233,7 @@ fn why_no_better(path: PathKind, known: &PathFacts) -> Option<String> {
             format!("it has not answered through its relay: {reason}")
         }
         (PathKind::None, Some(DialFailure::Unanswered(reason))) => {
-            format!("it has not answered at {}: {reason}", addresses())
+            format!("it has not answered at {}: {reason}", addresses_text(known))
         }
         (PathKind::None, None) => "no connection is open".to_owned(),
     };

@@ -50,9 +50,10 @@ impl Registry {
     /// # Errors
     /// When it cannot be read, or is not a registry file.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
-        let read =
-            || -> anyhow::Result<Self> { Self::decode(&read_bounded(path, REGISTRY_BYTES_MAX)?) };
-        read().with_context(|| format!("read registry file {}", path.display()))
+        read_bounded(path, REGISTRY_BYTES_MAX)
+            .map_err(anyhow::Error::from)
+            .and_then(|bytes| Self::decode(&bytes))
+            .with_context(|| format!("read registry file {}", path.display()))
     }
 
     /// Decodes the content of a file.

@@ -67,11 +67,10 @@ impl Body for TimedBody {
             if let Some(since) = self.waiting.take() {
                 self.waited += since.elapsed();
             }
-            if let Some(Ok(data)) = frame
-                .as_ref()
-                .map(|frame| frame.as_ref().map(Frame::data_ref))
+            if let Some(Ok(frame)) = &frame
+                && let Some(data) = frame.data_ref()
             {
-                self.received += data.map_or(0, |data| data.len() as u64);
+                self.received += data.len() as u64;
             }
             return Poll::Ready(frame.map(|frame| frame.map_err(Into::into)));
         }

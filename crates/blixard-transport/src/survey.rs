@@ -61,7 +61,11 @@ impl Candidate {
         let stats = self.stats.as_ref()?;
         let is_found =
             stats.current_mtu > FIRST_MTU_BYTES || stats.lost_plpmtud_probes >= LOST_PROBES;
-        is_found.then_some(stats.current_mtu)
+        if is_found {
+            Some(stats.current_mtu)
+        } else {
+            None
+        }
     }
 }
 
@@ -78,29 +82,33 @@ impl Transport {
     /// Examines the connection of this host to the network.
     pub fn survey(&self) -> Survey {
         let endpoint = &self.inner.endpoint;
-        let relays = endpoint.home_relay_status().get().into_iter().map(|relay| {
-            let failure = || {
-                relay.last_error().map_or_else(
-                    || "the connection is being opened".to_owned(),
-                    ToString::to_string,
-                )
+        let mut relays = Vec::new();
+        for relay in endpoint.home_relay_status().get() {
+            let url = relay.url().to_string();
+            let failure = match relay.last_error() {
+                _ if relay.is_connected() => None,
+                Some(error) => Some(error.to_string()),
+                None => Some("the connection is being opened".to_owned()),
             };
-            RelaySeen {
-                url: relay.url().to_string(),
-                failure: (!relay.is_connected()).then(failure),
-                round_trip: self.round_trip_to_relay(&relay.url().to_string()),
-            }
-        });
-        let relays: Vec<RelaySeen> = relays.collect();
+            relays.push(RelaySeen {
+                round_trip: self.round_trip_to_relay(&url),
+                url,
+                failure,
+            });
+        }
+
         // Only relays with a certificate answer over UDP.
         let has_asked = relays.iter().any(|relay| relay.url.starts_with("https:"));
-        let report = endpoint.net_report().get().filter(|_| has_asked);
+        let udp_to_relays = match endpoint.net_report().get() {
+            Some(report) if has_asked => Some(report.has_udp()),
+            _ => None,
+        };
         Survey {
             own: self.own_addresses(),
             seen: self.seen_outside(),
             has_many_ports: self.has_many_ports(),
             mapping: self.inner.mapping.now(),
-            udp_to_relays: report.map(|report| report.has_udp()),
+            udp_to_relays,
             relays,
         }
     }

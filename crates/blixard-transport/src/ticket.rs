@@ -111,22 +111,22 @@ impl TicketKind {
 /// Undoes what mail, chat and editors do to a ticket. None of the removed characters occurs in one, and the checksum
 /// shows whether the result is right.
 fn as_written(text: &str) -> String {
-    let is_added = |c: char| {
-        // Quotes and brackets, marks of quoted or continued lines, and invisible characters.
-        c.is_whitespace()
-            || matches!(
-                c,
-                '"' | '\'' | '`' | '\u{2018}'..='\u{201f}' | '\u{ab}' | '\u{bb}' | '<' | '(' | ')'
-            )
-            || matches!(c, '>' | '\\' | '=')
-            || matches!(
-                c,
-                '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}'
-            )
-    };
-    text.replace(is_added, "")
+    text.replace(is_added_in_transit, "")
         .trim_end_matches(['.', ',', ';'])
         .to_ascii_lowercase()
+}
+
+fn is_added_in_transit(c: char) -> bool {
+    let is_quote_or_bracket = matches!(
+        c,
+        '"' | '\'' | '`' | '\u{2018}'..='\u{201f}' | '\u{ab}' | '\u{bb}' | '<' | '(' | ')'
+    );
+    let marks_quoted_or_continued_line = matches!(c, '>' | '\\' | '=');
+    let is_invisible = matches!(
+        c,
+        '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}'
+    );
+    c.is_whitespace() || is_quote_or_bracket || marks_quoted_or_continued_line || is_invisible
 }
 
 /// Maximum number of nodes in a ticket. A few are enough, because any node can admit a new one.

@@ -95,7 +95,8 @@ impl ConnectionMonitor {
 
         if by_key.len() > *kept * 2 {
             by_key.retain(|_, (last, open)| {
-                last.elapsed() < OPENED_KEPT || open.iter().any(|it| if_open(&it.1).is_some())
+                last.elapsed() < OPENED_KEPT
+                    || open.iter().any(|(_, handle)| if_open(handle).is_some())
             });
             *kept = by_key.len();
         }
@@ -115,7 +116,7 @@ impl ConnectionMonitor {
             .get(&peer)
             .iter()
             .flat_map(|(_, open)| open)
-            .filter_map(|it| if_open(&it.1))
+            .filter_map(|(_, handle)| if_open(handle))
             .collect()
     }
 
@@ -125,9 +126,11 @@ impl ConnectionMonitor {
         // The handle of an ended connection still holds memory.
         for (_, open) in self.peers().by_key.values_mut() {
             open.retain(|(protocol, handle)| {
-                if_open(handle)
-                    .map(|it| all.push((*protocol, it)))
-                    .is_some()
+                let Some(connection) = if_open(handle) else {
+                    return false;
+                };
+                all.push((*protocol, connection));
+                true
             });
         }
         all
@@ -141,9 +144,9 @@ impl ConnectionMonitor {
             .iter()
             .any(|connection| connection.paths().iter().any(|path| path.is_selected()))
         {
-            open.iter().for_each(|connection| {
-                connection.close(0u32.into(), b"the path to the peer is lost")
-            });
+            for connection in &open {
+                connection.close(0u32.into(), b"the path to the peer is lost");
+            }
         }
     }
 
@@ -192,6 +195,7 @@ impl Transport {
             refused: monitor.refused.load(Ordering::Relaxed),
             ..Traffic::default()
         };
+
         let open = monitor.all();
         let members = self.inner.access.members();
         let nothing = PeerTraffic {
@@ -208,40 +212,46 @@ impl Transport {
                 .filter(|member| **member != self.id())
                 .map(|member| (*member, nothing)),
         );
+
         let host_routes = HostRoutes::read();
         for (protocol, connection) in &open {
             let paths = connection.paths();
             let selected = paths.iter().find(|path| path.is_selected());
-            let kind = selected.as_ref().map_or(PathKind::None, |path| {
-                PathKind::to(path.remote_addr(), &host_routes)
-            });
+            let kind = match &selected {
+                Some(path) => PathKind::to(path.remote_addr(), &host_routes),
+                None => PathKind::None,
+            };
             *traffic.connections.entry((*protocol, kind)).or_default() += 1;
+
             let peer = EndpointId(*connection.remote_id().as_bytes());
-            let with = traffic.peers.entry(peer).or_insert(nothing);
+            let peer_traffic = traffic.peers.entry(peer).or_insert(nothing);
             let carried = connection.stats();
             let round_trip = selected.map(|path| path.rtt());
-            with.path = with.path.min(kind);
-            with.round_trip = with.round_trip.into_iter().chain(round_trip).min();
-            with.sent_bytes = with.sent_bytes.saturating_add(carried.udp_tx.bytes);
-            with.received_bytes = with.received_bytes.saturating_add(carried.udp_rx.bytes);
+            peer_traffic.path = peer_traffic.path.min(kind);
+            peer_traffic.round_trip = peer_traffic.round_trip.into_iter().chain(round_trip).min();
+            peer_traffic.sent_bytes = peer_traffic.sent_bytes.saturating_add(carried.udp_tx.bytes);
+            peer_traffic.received_bytes = peer_traffic
+                .received_bytes
+                .saturating_add(carried.udp_rx.bytes);
         }
+
         let mut history = monitor.history.lock();
         let new_totals = history.totals_since(open.iter().map(|(_, connection)| connection));
         let now = Instant::now();
         history.keep(&members);
-        for (peer, with) in traffic
+        for (peer, peer_traffic) in traffic
             .peers
             .iter_mut()
             .filter(|(peer, _)| members.contains(peer))
         {
             let (since, recent) = history.record(
                 *peer,
-                with.path,
+                peer_traffic.path,
                 new_totals.get(peer).copied().unwrap_or_default(),
                 now,
             );
-            with.since = Some(since);
-            with.recent = recent;
+            peer_traffic.since = Some(since);
+            peer_traffic.recent = recent;
         }
         traffic.path_changes = history.changes();
         traffic

@@ -12,14 +12,21 @@ const STEPS_BYTES_MAX: usize = 1000 << 10;
 
 /// Returns the number of the first steps that fit into one request, and name no VM twice. That is at least one.
 fn count_fitting(steps: &[VmStep]) -> usize {
+    let mut count = 0;
     let mut bytes = 0;
     let mut names = BTreeSet::new();
-    let fits = |step: &&VmStep| {
-        bytes += serde_json::to_vec(step).map_or(STEPS_BYTES_MAX, |json| json.len()) + 1;
-        bytes <= STEPS_BYTES_MAX && names.insert(step.name().clone())
-    };
-    let fitting = steps.iter().take(VmBatch::STEPS_MAX).take_while(fits);
-    fitting.count().max(1)
+    for step in steps.iter().take(VmBatch::STEPS_MAX) {
+        let Ok(json) = serde_json::to_vec(step) else {
+            break;
+        };
+        // One more byte is for the comma.
+        bytes += json.len() + 1;
+        if bytes > STEPS_BYTES_MAX || !names.insert(step.name().clone()) {
+            break;
+        }
+        count += 1;
+    }
+    count.max(1)
 }
 
 impl Client {

@@ -87,7 +87,9 @@ impl Client {
         match self.get("/v1/cluster/names").await {
             Err(error) if error.needs_upgrade() => {
                 let nodes = self.cluster_without_digest(true).await?.nodes.into_iter();
-                Ok(nodes.map(|it| NodeNameView::new(it.id, it.name)).collect())
+                Ok(nodes
+                    .map(|node| NodeNameView::new(node.id, node.name))
+                    .collect())
             }
             names => names,
         }

@@ -112,10 +112,10 @@ impl Client {
                 // The queried node may have missed the latest move, so the earlier addresses stay in use.
                 peer.addresses.extend(&known.addresses);
                 // A node on this host is known without a relay, and needs none.
-                peer.relay_url = known
-                    .relay_url
-                    .clone()
-                    .map(|earlier| peer.relay_url.unwrap_or(earlier));
+                peer.relay_url = match &known.relay_url {
+                    Some(earlier) => peer.relay_url.or_else(|| Some(earlier.clone())),
+                    None => None,
+                };
             }
             self.transport.learn(&peer);
             if known.is_none() {
@@ -165,21 +165,23 @@ impl Client {
         self.preferred.lock()
     }
 
+    /// Returns true while the client has never reached a node that is known to run, and has time left to do so.
+    fn may_dial_again(&self) -> bool {
+        self.preferred().is_none() && self.dial_until.is_some_and(|end| Instant::now() < end)
+    }
+
     /// Connects to a node.
     pub(super) async fn connect(&self) -> Result<Connection, ClientError> {
-        let may_dial_again = || {
-            self.preferred().is_none() && self.dial_until.is_some_and(|end| Instant::now() < end)
-        };
-        let mut first = None;
+        let mut first_error = None;
         loop {
             match self.dial_nodes().await {
                 Err(error @ ClientError::Unreachable(_)) => {
                     // Later errors may only report the backoff.
-                    let error = first.take().unwrap_or(error);
-                    if !may_dial_again() {
+                    let error = first_error.take().unwrap_or(error);
+                    if !self.may_dial_again() {
                         return Err(error);
                     }
-                    first = Some(error);
+                    first_error = Some(error);
                 }
                 connected => return connected,
             }
@@ -195,36 +197,36 @@ impl Client {
         if let Some(at) = waiting.iter().position(|peer| Some(*peer) == before) {
             waiting.swap(0, at);
         }
-        let mut calls = FuturesUnordered::new();
-        let mut last = None;
+
+        let mut dials = FuturesUnordered::new();
+        let mut last_error = None;
         loop {
             if let Some(peer) = waiting.pop_front() {
-                calls
+                dials
                     .push(async move { (peer, self.transport.connect(peer, Protocol::Api).await) });
             }
-            let called = if waiting.is_empty() {
-                calls.next().await
+            let dialled = if waiting.is_empty() {
+                dials.next().await
             } else {
-                let Ok(called) = tokio::time::timeout(NEXT_NODE_AFTER, calls.next()).await else {
+                let Ok(dialled) = tokio::time::timeout(NEXT_NODE_AFTER, dials.next()).await else {
                     continue;
                 };
-                called
+                dialled
             };
-            match called {
+            match dialled {
                 Some((peer, Ok(connection))) => {
                     *self.preferred() = Some(peer);
                     return Ok(connection);
                 }
                 Some((_, Err(ConnectError::Refused { reason, .. }))) => {
-                    last = Some(ClientError::Refused(reason, self.transport.id()));
+                    last_error = Some(ClientError::Refused(reason, self.transport.id()));
                 }
                 // A refusal says more than a node that is down.
-                Some((_, Err(_))) if matches!(last, Some(ClientError::Refused(..))) => {}
-                Some((_, Err(error))) => last = Some(unreachable(error)),
+                Some((_, Err(_))) if matches!(last_error, Some(ClientError::Refused(..))) => {}
+                Some((_, Err(error))) => last_error = Some(unreachable(error)),
                 None => {
-                    return Err(
-                        last.unwrap_or_else(|| unreachable(anyhow!("the client knows no node")))
-                    );
+                    return Err(last_error
+                        .unwrap_or_else(|| unreachable(anyhow!("the client knows no node"))));
                 }
             }
         }
@@ -267,7 +269,7 @@ impl Client {
     }
 
     /// Sends a request about an object that is not part of the replicated state. Nodes do not recognise a retry of such
-    /// a request. When the retry does not find the object, the first try may have removed it. The result is then
+    /// a request. When the retry does not find the object, the first attempt may have removed it. The result is then
     /// [`ClientError::Lost`], because the outcome is unknown.
     pub(super) async fn call_unlogged<T: DeserializeOwned>(
         &self,

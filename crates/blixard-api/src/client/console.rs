@@ -1,4 +1,4 @@
-//! Client side of a vm's serial console. It continues after the loss of a connection. The server side is
+//! Client side of a VM's serial console. It continues after the loss of a connection. The server side is
 //! `api/handlers/console.rs`, which counts the same bytes.
 
 use std::collections::VecDeque;
@@ -28,16 +28,17 @@ const KEPT_INPUT_BYTES_MAX: usize = 1 << 20;
 const WAITING_INPUT_BYTES_MAX: usize = 64 << 10;
 /// Longest time for reconnecting. A host that changes its network is back within seconds, and so is a new leader.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout of one try to reconnect. A node that is cut off needs seconds to report that, and the other
+/// Timeout of one attempt to reconnect. A node that is cut off needs seconds to report that, and the other
 /// nodes have to be tried within `RECONNECT_TIMEOUT` as well.
-const TRY_TIMEOUT: Duration = Duration::from_secs(5);
-/// Wait between two tries.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Wait between two attempts.
 const RETRY_WAIT: Duration = Duration::from_millis(200);
 
 type Stream = TokioIo<Upgraded>;
 
-/// Serial console of a vm, in both directions. When its connection is lost, it continues over another connection or
-/// another node, without missing or repeated bytes. It follows a live move, in whose pause input is lost. It ends when the guest ends, or after 30 s of failed reconnects.
+/// Serial console of a VM, in both directions. When its connection is lost, it continues over another connection or
+/// another node, without missing or repeated bytes. It follows a live migration, in whose pause input is lost. It ends
+/// when the guest ends, or after 30 s of failed reconnects.
 ///
 /// The caller must keep reading, because reads drive the reconnection. A reader that falls far behind misses output
 /// that the node no longer keeps.
@@ -59,7 +60,7 @@ pub struct Console {
     writer: Option<Waker>,
 }
 
-/// One boot of a guest, and its placement. A live move changes only the latter.
+/// One boot of a guest, and its placement. A live migration changes only the placement.
 #[derive(Clone, Copy, PartialEq)]
 struct Boot {
     vm: VmId,
@@ -69,13 +70,19 @@ struct Boot {
 
 impl Boot {
     fn of(view: &VmView) -> Option<Self> {
+        if view.phase != VmPhase::Running.word() {
+            return None;
+        }
         Some(Self {
             vm: view.id,
-            since: view
-                .since
-                .filter(|_| view.phase == VmPhase::Running.word())?,
+            since: view.since?,
             epoch: view.epoch,
         })
+    }
+
+    /// Returns true if this is the same boot as `before`, after a live migration.
+    fn has_migrated_since(self, before: Self) -> bool {
+        self.vm == before.vm && self.since == before.since && self.epoch > before.epoch
     }
 }
 
@@ -89,7 +96,7 @@ enum Connection {
 }
 
 impl Client {
-    /// Opens the serial console of a vm.
+    /// Opens the serial console of a VM.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -171,14 +178,15 @@ async fn reconnect(
 ) -> Option<Reconnected> {
     let attempts = async {
         loop {
-            match timeout(TRY_TIMEOUT, client.console(&name, id, Some(shown))).await {
+            match timeout(ATTEMPT_TIMEOUT, client.console(&name, id, Some(shown))).await {
                 Ok(Ok((position, stream))) => return Some((position, stream, None)),
                 Ok(Err(error)) if !error.is_passing() => {
                     let before = boot?;
                     let view = client.vm(&name).await.ok()?;
-                    let now = Boot::of(&view).filter(|now| {
-                        (now.vm, now.since) == (before.vm, before.since) && now.epoch > before.epoch
-                    })?;
+                    let now = Boot::of(&view)?;
+                    if !now.has_migrated_since(before) {
+                        return None;
+                    }
                     match client.console(&name, id, None).await {
                         Ok((position, stream)) => return Some((position, stream, Some(now))),
                         // The new node may not have taken the guest over yet.
@@ -186,7 +194,7 @@ async fn reconnect(
                         Err(_) => return None,
                     }
                 }
-                // Another node may reach the vm's node when this one does not.
+                // Another node may reach the VM's node when this one does not.
                 Ok(Err(ClientError::Fault(_))) | Err(_) => client.switch_node().await,
                 Ok(Err(_)) => {}
             }
@@ -215,7 +223,9 @@ impl Console {
             match Pin::new(&mut *stream).poll_write(cx, waiting) {
                 Poll::Ready(Ok(count @ 1..)) => {
                     self.sent += count as u64;
-                    self.writer.take().into_iter().for_each(Waker::wake);
+                    if let Some(writer) = self.writer.take() {
+                        writer.wake();
+                    }
                 }
                 // The next read finds that the connection is lost.
                 Poll::Ready(_) | Poll::Pending => return,
@@ -284,7 +294,9 @@ impl AsyncRead for Console {
                 }
                 Connection::Ended => return Poll::Ready(Ok(())),
             };
-            this.writer.take().into_iter().for_each(Waker::wake);
+            if let Some(writer) = this.writer.take() {
+                writer.wake();
+            }
         }
     }
 }

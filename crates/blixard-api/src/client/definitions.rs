@@ -4,7 +4,7 @@ use blixard_core::{GuestSystem, VmDefinition, VmName};
 use http::Method;
 
 use super::documents::escaped;
-use super::{Client, ClientError};
+use super::{Client, ClientError, optional_query};
 use crate::views::{
     DefaultsQuery, DefinedView, DefinitionView, DeleteDefinition, LabelFilter, PutDefinition,
     VmView,
@@ -91,12 +91,8 @@ impl Client {
         name: &VmName,
         conditions: DeleteDefinition,
     ) -> Result<(), ClientError> {
-        let id = conditions
-            .id
-            .map_or_else(String::new, |id| format!("&id={id}"));
-        let revision = conditions
-            .revision
-            .map_or_else(String::new, |revision| format!("&revision={revision}"));
+        let id = optional_query("&id", conditions.id);
+        let revision = optional_query("&revision", conditions.revision);
         let path = format!(
             "/v1/definitions/{name}?dry_run={}{id}{revision}",
             conditions.dry_run
@@ -133,7 +129,7 @@ impl Client {
         let mut all: Vec<T> = Vec::new();
         loop {
             let last = all.last().map(name);
-            let after = last.map_or_else(String::new, |last| format!("&after={last}"));
+            let after = optional_query("&after", last);
             let mut page: Vec<T> = self.get(&format!("{path}&limit={PAGE_VMS}{after}")).await?;
             // Nodes before release 0.3.0 send the whole list each time.
             page.retain(|item| Some(name(item)) > last);

@@ -1,6 +1,7 @@
-//! Requests that reach the guests of vms: console logs, tunnels, logins and live changes.
+//! Requests that reach the guests of VMs: console logs, tunnels, logins and live changes.
 
 use std::io;
+use std::str::FromStr;
 
 use anyhow::anyhow;
 use blixard_core::{VmChange, VmId, VmName};
@@ -11,7 +12,8 @@ use http::Method;
 use hyper_util::rt::TokioIo;
 
 use super::{
-    ANSWER_TIMEOUT, Client, ClientError, answer_of, bytes_of, unreachable, upgrade_request,
+    ANSWER_TIMEOUT, Client, ClientError, answer_of, bytes_of, no_answer, unreachable,
+    upgrade_request,
 };
 use crate::headers::{LOG_POSITION_HEADER, TUNNEL_UPGRADE, VM_HEADER};
 use crate::views::{AdjustedView, LogIn, LoginView, VmView};
@@ -21,7 +23,7 @@ use blixard_transport::http::send_for_tunnel;
 /// Stream of bytes to and from a guest. A read fails if the stream was cut.
 pub type Tunnel = TokioIo<hyper::upgrade::Upgraded>;
 
-/// Position in a vm's console log at which a response begins.
+/// Position in a VM's console log at which a response begins.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LogStart {
     /// Begins with the last bytes of the log, as many as given.
@@ -31,9 +33,9 @@ pub enum LogStart {
     At(u64),
 }
 
-/// Console log of a vm, as a stream.
+/// Console log of a VM, as a stream.
 pub struct VmLog {
-    /// Id of the vm. Another vm may have taken the name since the last request.
+    /// Id of the VM. Another VM may have taken the name since the last request.
     pub vm: VmId,
     /// Number of bytes that the guest wrote before the first byte of `content`.
     pub position: u64,
@@ -42,7 +44,7 @@ pub struct VmLog {
 }
 
 impl Client {
-    /// Changes a vm. Its node then applies to a running guest what it can.
+    /// Changes a VM. Its node then applies to a running guest what it can.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -55,7 +57,7 @@ impl Client {
         .await
     }
 
-    /// Returns when the running guest has the ports and the disk size of its vm, and if possible its size.
+    /// Returns when the running guest has the ports and the disk size of its VM, and if possible its size.
     ///
     /// # Errors
     /// With the reason why it does not.
@@ -105,31 +107,34 @@ impl Client {
 
     /// Opens a tunnel apart from the connection for requests, so that a reader that pauses delays none of them.
     pub(super) async fn tunnel(&self, path: &str) -> Result<Tunnel, ClientError> {
-        let open = || async {
-            let node = blixard_core::EndpointId(*self.connect().await?.remote_id().as_bytes());
-            let connection = self
-                .transport
-                .connect_for_tunnel(node, Protocol::Api)
-                .await
-                .map_err(unreachable)?;
-            let request = self.with_project(upgrade_request(path, TUNNEL_UPGRADE)?);
-            let answer = send_for_tunnel(&connection, request).await;
-            let answer =
-                answer_of(answer.map_err(|error| self.send_failure(&connection, error))?).await?;
-            self.report_stale(answer.headers());
-            let stream = hyper::upgrade::on(answer)
-                .await
-                .map_err(|error| ClientError::Lost(error.into()))?;
-            Ok(TokioIo::new(stream))
-        };
-        let late =
-            |_| ClientError::Lost(anyhow!("no answer within {} s", ANSWER_TIMEOUT.as_secs()));
-        tokio::time::timeout(ANSWER_TIMEOUT, self.retry_while_busy(open))
+        let opening = self.retry_while_busy(|| self.open_tunnel_once(path));
+        tokio::time::timeout(ANSWER_TIMEOUT, opening)
             .await
-            .map_err(late)?
+            .map_err(|_| no_answer())?
     }
 
-    /// Returns the vm's console log from `start` on. With `follow`, continues with new output until the vm is deleted
+    async fn open_tunnel_once(&self, path: &str) -> Result<Tunnel, ClientError> {
+        let node = blixard_core::EndpointId(*self.connect().await?.remote_id().as_bytes());
+        let connection = self
+            .transport
+            .connect_for_tunnel(node, Protocol::Api)
+            .await
+            .map_err(unreachable)?;
+
+        let request = self.with_project(upgrade_request(path, TUNNEL_UPGRADE)?);
+        let answer = send_for_tunnel(&connection, request)
+            .await
+            .map_err(|error| self.send_failure(&connection, error))?;
+        let answer = answer_of(answer).await?;
+        self.report_stale(answer.headers());
+
+        let stream = hyper::upgrade::on(answer)
+            .await
+            .map_err(|error| ClientError::Lost(error.into()))?;
+        Ok(TokioIo::new(stream))
+    }
+
+    /// Returns the VM's console log from `start` on. With `follow`, continues with new output until the VM is deleted
     /// or the stream is dropped.
     ///
     /// # Errors
@@ -147,30 +152,22 @@ impl Client {
         let answer = self
             .open_stream(&format!("/v1/vms/{name}/logs?follow={follow}&{start}"))
             .await?;
-        let header = |name: &str| {
-            let value = answer
-                .headers()
-                .get(name)
-                .and_then(|value| value.to_str().ok());
-            value.ok_or_else(|| {
-                ClientError::Unreadable(anyhow!("the response has no header {name}"))
-            })
-        };
-        let unreadable = |name: &str| {
-            ClientError::Unreadable(anyhow!("the response has an invalid header {name}"))
-        };
-        let vm = header(VM_HEADER)?
-            .parse()
-            .map_err(|_| unreadable(VM_HEADER))?;
-        let position = header(LOG_POSITION_HEADER)?
-            .parse()
-            .map_err(|_| unreadable(LOG_POSITION_HEADER))?;
         Ok(VmLog {
-            vm,
-            position,
+            vm: parse_header(answer.headers(), VM_HEADER)?,
+            position: parse_header(answer.headers(), LOG_POSITION_HEADER)?,
             content: bytes_of(answer).boxed(),
         })
     }
+}
+
+fn parse_header<T: FromStr>(headers: &http::HeaderMap, name: &str) -> Result<T, ClientError> {
+    let Some(text) = headers.get(name).and_then(|value| value.to_str().ok()) else {
+        return Err(ClientError::Unreadable(anyhow!(
+            "the response has no header {name}"
+        )));
+    };
+    text.parse()
+        .map_err(|_| ClientError::Unreadable(anyhow!("the response has an invalid header {name}")))
 }
 
 /// A node of release 0.3.0 reads only the port.

@@ -26,7 +26,7 @@ pub struct LocalApi {
 }
 
 impl LocalApi {
-    /// Creates it from a node's routes and its list of clients.
+    /// Creates the API from a node's routes and its list of clients.
     pub fn new(routes: axum::Router, access: AccessList) -> Self {
         Self { routes, access }
     }
@@ -42,7 +42,7 @@ impl LocalApi {
         }
     }
 
-    /// Opens the serial console of a vm. It ends with the connection to the vm's node.
+    /// Opens the serial console of a VM. It ends with the connection to the VM's node.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -118,17 +118,12 @@ impl LocalApi {
         client: EndpointId,
         request: Request<Body>,
     ) -> Result<Tunnel, ClientError> {
-        let answer = answer_of(
-            self.send(client, request)
-                .await
-                .map_err(ClientError::Lost)?,
-        )
-        .await?;
-        Ok(TokioIo::new(
-            hyper::upgrade::on(answer)
-                .await
-                .map_err(|error| ClientError::Lost(error.into()))?,
-        ))
+        let sent = self.send(client, request).await;
+        let answer = answer_of(sent.map_err(ClientError::Lost)?).await?;
+        let stream = hyper::upgrade::on(answer)
+            .await
+            .map_err(|error| ClientError::Lost(error.into()))?;
+        Ok(TokioIo::new(stream))
     }
 
     async fn send(

@@ -1,4 +1,4 @@
-//! Requests for watching a cluster: figures, log lines, notices of changes, and logins to dashboards.
+//! Requests for watching a cluster: metrics, log lines, notices of changes, and logins to dashboards.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use futures::stream::BoxStream;
 use http::Method;
 
 use super::documents::escaped;
-use super::{Client, ClientError, lines_of};
+use super::{Client, ClientError, lines_of, optional_query};
 use crate::views::{ChangeView, DashboardLinkView, Followed, HistoryView, LogPage, LogSearch};
 
 impl Client {
@@ -20,7 +20,7 @@ impl Client {
         of: Followed,
         node: Option<NodeId>,
     ) -> Result<BoxStream<'static, anyhow::Result<ChangeView>>, ClientError> {
-        let node = node.map_or_else(String::new, |node| format!("&node={node}"));
+        let node = optional_query("&node", node);
         Ok(lines_of(
             self.stream(&format!("/v1/changes?of={}{node}", of.word()))
                 .await?,
@@ -49,7 +49,7 @@ impl Client {
         self.get("/v1/usage").await
     }
 
-    /// Returns the figures of a node over the last `span`, at most two days.
+    /// Returns the metrics of a node over the last `span`, at most two days.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -65,7 +65,7 @@ impl Client {
         .await
     }
 
-    /// Returns the figures of a vm over the last `span`, at most two days.
+    /// Returns the metrics of a VM over the last `span`, at most two days.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -91,16 +91,11 @@ impl Client {
             text,
             wait,
         } = search;
-        let optional = [
-            since.map(|since| format!("&since={}", since.0)),
-            level.map(|level| format!("&level={}", level.word())),
-            vm.as_ref().map(|vm| format!("&vm={vm}")),
-            text.as_ref().map(|text| format!("&text={}", escaped(text))),
-        ];
-        let optional: String = optional.into_iter().flatten().collect();
-        self.get(&format!(
-            "/v1/logs?node={node}&after={after}&wait={wait}{optional}"
-        ))
-        .await
+        let mut path = format!("/v1/logs?node={node}&after={after}&wait={wait}");
+        path += &optional_query("&since", since.map(|since| since.0));
+        path += &optional_query("&level", level.map(|level| level.word()));
+        path += &optional_query("&vm", vm.as_ref());
+        path += &optional_query("&text", text.as_deref().map(escaped));
+        self.get(&path).await
     }
 }

@@ -1,4 +1,4 @@
-//! Requests about moves, suspended guests and cordons. [`ClientError`] describes the errors of all of them.
+//! Requests about migrations, suspended guests and cordons. [`ClientError`] describes the errors of all of them.
 
 use blixard_core::{NodeId, PlannedMigration, VmName};
 use http::Method;
@@ -19,12 +19,12 @@ impl Client {
             .await
     }
 
-    /// Returns the progress of a VM's move, and the result of its last one.
+    /// Returns the progress of a VM's migration, and the result of its last migration.
     pub async fn vm_move(&self, name: &VmName) -> Result<MigrationView, ClientError> {
         self.get(&format!("/v1/vms/{name}/move")).await
     }
 
-    /// Cancels the move of a VM.
+    /// Cancels the migration of a VM.
     pub async fn cancel_move(&self, name: &VmName) -> Result<(), ClientError> {
         self.call(Method::DELETE, &format!("/v1/vms/{name}/move"), None::<&()>)
             .await
@@ -75,7 +75,7 @@ impl Client {
             .await
     }
 
-    /// Returns the moves that would restore placement rules, and even out the load.
+    /// Returns the migrations that would restore placement rules, and even out the load.
     pub async fn rebalancing(&self) -> Result<Vec<PlannedMigration>, ClientError> {
         self.get("/v1/cluster/rebalance").await
     }

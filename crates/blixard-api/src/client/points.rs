@@ -1,13 +1,12 @@
 //! Requests about snapshots, clones and backups. [`ClientError`] describes the errors of all of them.
 
 use anyhow::anyhow;
-use axum::body::Body;
 use blixard_core::{Backup, BackupTarget, PointId, SnapshotName, TargetName, VmName, VolumeName};
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
-use http::{Method, Request};
+use http::Method;
 
-use super::{Client, ClientError, bytes_of, lines_of, unreachable};
+use super::{Client, ClientError, bytes_of, lines_of};
 use crate::views::{
     AttachPoint, AttachmentView, BackupFilter, BackupLine, CloneVm, CreateBackup, JobView,
     PointsView, ProbeView, ProgressView, RestoreBackup, TargetKeyView, TargetView,
@@ -17,9 +16,14 @@ use crate::views::{
 type OnProgress<'a> = &'a (dyn Fn(&ProgressView) + Sync);
 
 fn query(filter: &BackupFilter) -> String {
-    let vm = filter.vm.as_ref().map(|vm| format!("vm={vm}"));
-    let backup = filter.backup.map(|id| format!("backup={id}"));
-    vm.into_iter().chain(backup).collect::<Vec<_>>().join("&")
+    let mut parameters = Vec::new();
+    if let Some(vm) = &filter.vm {
+        parameters.push(format!("vm={vm}"));
+    }
+    if let Some(id) = filter.backup {
+        parameters.push(format!("backup={id}"));
+    }
+    parameters.join("&")
 }
 
 impl Client {
@@ -115,13 +119,15 @@ impl Client {
         snapshot: Option<&SnapshotName>,
         volume: Option<&VolumeName>,
     ) -> Result<impl Stream<Item = std::io::Result<Bytes>> + use<>, ClientError> {
-        let snapshot = snapshot.map(|it| format!("snapshot={it}"));
-        let volume = volume.map(|it| format!("volume={it}"));
-        self.stream(&format!(
-            "/v1/vms/{vm}/disk?{}",
-            Vec::from_iter(snapshot.into_iter().chain(volume)).join("&")
-        ))
-        .await
+        let mut parameters = Vec::new();
+        if let Some(snapshot) = snapshot {
+            parameters.push(format!("snapshot={snapshot}"));
+        }
+        if let Some(volume) = volume {
+            parameters.push(format!("volume={volume}"));
+        }
+        let query = parameters.join("&");
+        self.stream(&format!("/v1/vms/{vm}/disk?{query}")).await
     }
 
     /// Does the same for the own disk in a snapshot that names an image, because it is from before an update.
@@ -259,24 +265,21 @@ impl Client {
         path: &str,
         on_progress: OnProgress<'_>,
     ) -> Result<Vec<Backup>, ClientError> {
-        let send = || async {
-            let request = Request::builder()
-                .method(method.clone())
-                .uri(path)
-                .header(http::header::HOST, "blixard");
-            self.once(request.body(Body::empty()).map_err(unreachable)?)
-                .await
-        };
-        let mut lines =
-            lines_of::<BackupLine>(bytes_of(self.retry_while_busy(send).await?), "backups");
+        let answer = self.send_without_body(method, path).await?;
+        let mut lines = lines_of::<BackupLine>(bytes_of(answer), "backups");
 
         let mut backups = Vec::new();
         while let Some(line) = lines.next().await {
             let line = line.map_err(ClientError::Lost)?;
-            line.progress.iter().for_each(on_progress);
+            if let Some(progress) = &line.progress {
+                on_progress(progress);
+            }
             backups.extend(line.backup);
             if line.is_last {
-                return line.failure.map_or(Ok(backups), |fault| Err(fault.into()));
+                return match line.failure {
+                    Some(fault) => Err(fault.into()),
+                    None => Ok(backups),
+                };
             }
         }
         Err(ClientError::Lost(anyhow!("its last line is missing")))

@@ -4,7 +4,7 @@ use blixard_core::{NodeId, Ports, Reachability, VmName};
 use http::Method;
 
 use super::transfers::node_query;
-use super::{Client, ClientError};
+use super::{Client, ClientError, optional_query};
 use crate::views::Checkup;
 use crate::views::{PathsView, PingView, RouterView};
 
@@ -49,9 +49,7 @@ impl Client {
         to: &VmName,
         ports: Option<Ports>,
     ) -> Result<Reachability, ClientError> {
-        let ports = ports
-            .map(|ports| format!("&ports={ports}"))
-            .unwrap_or_default();
+        let ports = optional_query("&ports", ports);
         self.get(&format!("/v1/vms/{from}/reach?to={to}{ports}"))
             .await
     }

@@ -3,7 +3,7 @@
 use blixard_core::{NodeId, ShareId};
 use http::Method;
 
-use super::{Client, ClientError};
+use super::{Client, ClientError, optional_query};
 use crate::views::{CreateShare, CreatedShare, NodeSharesView};
 
 impl Client {
@@ -32,7 +32,7 @@ impl Client {
         share: ShareId,
         node: Option<NodeId>,
     ) -> Result<NodeId, ClientError> {
-        let query = node.map_or_else(String::new, |node| format!("?node={node}"));
+        let query = optional_query("?node", node);
         self.call_unlogged(Method::DELETE, &format!("/v1/shares/{share}{query}"))
             .await
     }

@@ -18,7 +18,10 @@ impl Client {
     /// key may see. A client that has not called this sees only the project `default`, or the only one of its key.
     #[must_use]
     pub fn in_project(self, project: Option<&ProjectName>) -> Self {
-        let text = project.map_or(ALL_PROJECTS, ProjectName::as_str);
+        let text = match project {
+            Some(project) => project.as_str(),
+            None => ALL_PROJECTS,
+        };
         Self {
             project: HeaderValue::from_str(text).ok().map(Into::into),
             ..self
@@ -127,9 +130,7 @@ impl Client {
         client: EndpointId,
         project: Option<&ProjectName>,
     ) -> Result<(), ClientError> {
-        let query = project
-            .map(|it| format!("?project={it}"))
-            .unwrap_or_default();
+        let query = super::optional_query("?project", project);
         let path = format!("/v1/clients/{client}/grants{query}");
         self.call(Method::DELETE, &path, None::<&()>).await
     }
@@ -150,7 +151,10 @@ impl Client {
         &self,
         provider: Option<&IdentityProvider>,
     ) -> Result<SignOnView, ClientError> {
-        let method = provider.map_or(Method::DELETE, |_| Method::PUT);
+        let method = match provider {
+            Some(_) => Method::PUT,
+            None => Method::DELETE,
+        };
         self.call(method, "/v1/sign-on", provider).await
     }
 
@@ -220,8 +224,11 @@ impl Client {
         if self.peers.is_empty() {
             return Err(unreachable(anyhow!("the client knows no node")));
         }
-        let dial = |peer| Box::pin(self.transport.dial(peer, Protocol::Login));
-        let dialled = futures::future::select_ok(self.peers.iter().map(dial)).await;
+        let dials = self
+            .peers
+            .iter()
+            .map(|peer| Box::pin(self.transport.dial(peer, Protocol::Login)));
+        let dialled = futures::future::select_ok(dials).await;
         let advice = "a login needs a node of release 0.4.0 that this host reaches without a relay";
         dialled
             .map(|(connection, _)| connection)

@@ -10,7 +10,7 @@ use crate::views::{LimitsView, NodeTransfersView, SetLimits, TransferOrder};
 
 /// Formats the query that selects a node. Without one, the request acts on the queried node.
 pub(super) fn node_query(node: Option<NodeId>) -> String {
-    node.map_or_else(String::new, |node| format!("?node={node}"))
+    super::optional_query("?node", node)
 }
 
 impl Client {
@@ -48,12 +48,16 @@ impl Client {
         &self,
         image: &ImageName,
         node: Option<NodeId>,
-        order: TransferOrder,
+        change: TransferOrder,
     ) -> Result<NodeId, ClientError> {
-        let path = match order {
+        let path = match change {
             TransferOrder::Fetch => return self.fetch_image(image, node, None).await,
             TransferOrder::Pause | TransferOrder::Resume | TransferOrder::Cancel => {
-                format!("/v1/transfers/{image}/{}{}", order.word(), node_query(node))
+                format!(
+                    "/v1/transfers/{image}/{}{}",
+                    change.word(),
+                    node_query(node)
+                )
             }
         };
         self.call_unlogged(Method::POST, &path).await

@@ -83,16 +83,20 @@ pub struct AttachedDiskView {
 impl AttachmentView {
     /// Describes an attachment that its node does not serve yet.
     pub fn new(state: &State, attachment: &Attachment) -> Self {
-        let disk = |(serial, volume): (String, Option<&VolumeName>)| AttachedDiskView {
-            volume: volume.cloned(),
-            path: format!("/dev/disk/by-id/scsi-0QEMU_QEMU_HARDDISK_{serial}"),
-            serial,
-        };
+        let mut disks = Vec::new();
+        for (serial, volume) in attachment.disks() {
+            disks.push(AttachedDiskView {
+                volume: volume.cloned(),
+                path: format!("/dev/disk/by-id/scsi-0QEMU_QEMU_HARDDISK_{serial}"),
+                serial,
+            });
+        }
+
         let (snapshot, target) = match &attachment.source {
-            AttachmentSource::Snapshot(of) => {
-                let mut snapshots = state.points_of(*of).snapshots.iter();
-                let found = snapshots.find(|it| it.point.id == attachment.id);
-                (found.map(|it| it.name.clone()), None)
+            AttachmentSource::Snapshot(vm) => {
+                let mut snapshots = state.points_of(*vm).snapshots.iter();
+                let found = snapshots.find(|snapshot| snapshot.point.id == attachment.id);
+                (found.map(|snapshot| snapshot.name.clone()), None)
             }
             AttachmentSource::Backup(target) => (None, Some(target.clone())),
             _ => (None, None),
@@ -103,7 +107,7 @@ impl AttachmentView {
             snapshot,
             target,
             created_at: attachment.created_at,
-            disks: attachment.disks().into_iter().map(disk).collect(),
+            disks,
             state: AttachmentState::Attaching,
             fetched_bytes: 0,
             failure: None,

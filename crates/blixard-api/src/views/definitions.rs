@@ -205,12 +205,14 @@ pub struct LabelFilter {
 impl LabelFilter {
     /// Returns true if the labels meet all filters.
     pub fn all_match(filters: &[Self], labels: &BTreeMap<String, String>) -> bool {
-        let matches = |filter: &Self| {
-            labels
-                .get(&filter.key)
-                .is_some_and(|value| filter.value.as_ref().is_none_or(|wanted| wanted == value))
-        };
-        filters.iter().all(matches)
+        filters.iter().all(|filter| filter.matches(labels))
+    }
+
+    fn matches(&self, labels: &BTreeMap<String, String>) -> bool {
+        match &self.value {
+            Some(wanted) => labels.get(&self.key) == Some(wanted),
+            None => labels.contains_key(&self.key),
+        }
     }
 }
 
@@ -218,9 +220,10 @@ impl FromStr for LabelFilter {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (key, value) = text
-            .split_once('=')
-            .map_or((text, None), |(key, value)| (key, Some(value.to_owned())));
+        let (key, value) = match text.split_once('=') {
+            Some((key, value)) => (key, Some(value.to_owned())),
+            None => (text, None),
+        };
         if key.is_empty() {
             return Err("expected KEY=VALUE or KEY, such as team=shop".to_owned());
         }

@@ -337,16 +337,25 @@ impl OperationProgress {
 
     /// Describes a drain from what is left on its node.
     pub fn of_drain(node: NodeId, left: &[blixard_core::PlannedMigration]) -> Self {
-        /// Names that one text lists.
-        const NAMES_MAX: usize = 5;
-        let names = |lines: Vec<&blixard_core::PlannedMigration>| {
-            let shown = lines.iter().take(NAMES_MAX).map(|line| line.name.as_str());
-            let more = if lines.len() > NAMES_MAX { ", ..." } else { "" };
-            Vec::from_iter(shown).join(", ") + more
-        };
+        /// Lists the names of the first few migrations.
+        fn names(migrations: Vec<&blixard_core::PlannedMigration>) -> String {
+            const NAMES_MAX: usize = 5;
+            let shown = migrations.iter().take(NAMES_MAX);
+            let shown: Vec<&str> = shown.map(|migration| migration.name.as_str()).collect();
+            let more = if migrations.len() > NAMES_MAX {
+                ", ..."
+            } else {
+                ""
+            };
+            shown.join(", ") + more
+        }
 
         let mut progress = Self::new(format!("{} left", left.len()));
-        let active = names(left.iter().filter(|line| line.is_active).collect());
+        let active = names(
+            left.iter()
+                .filter(|migration| migration.is_active)
+                .collect(),
+        );
         if !active.is_empty() {
             progress.step += &format!("; moving: {active}");
         }

@@ -40,17 +40,21 @@ impl PoolView {
         if pool.is_none() && !name.is_default() {
             return None;
         }
+        let size_mib = match pool {
+            Some(pool) => pool.status.size_mib,
+            None => member.capacity.physical.disk_mib,
+        };
         Some(Self {
             name: name.clone(),
             node,
             found: None,
             warning: None,
-            path: pool.map(|it| it.definition.path.clone()),
-            size_mib: pool.map_or(member.capacity.physical.disk_mib, |it| it.status.size_mib),
-            free_mib: pool.map(|it| it.status.free_mib),
+            path: pool.map(|pool| pool.definition.path.clone()),
+            size_mib,
+            free_mib: pool.map(|pool| pool.status.free_mib),
             reserved_mib: state.reserved_in(node, name),
             allocatable_mib: state.allocatable_in(member, name),
-            problem: pool.and_then(|it| it.status.problem.clone()),
+            problem: pool.and_then(|pool| pool.status.problem.clone()),
         })
     }
 }
@@ -130,19 +134,23 @@ impl DiskPoolView {
         let others = replicas
             .map(|(node, _)| *node)
             .filter(|node| Some(*node) != own);
-        let move_on = |node| {
-            let location = state.misplaced_copy(disk, node)?;
+
+        let mut moves = Vec::new();
+        for node in own.into_iter().chain(others) {
+            let Some(location) = state.misplaced_copy(disk, node) else {
+                continue;
+            };
             let obstacle = state.pools.obstacle_of_copy(node, disk);
-            Some(PoolMoveView {
+            moves.push(PoolMoveView {
                 node,
                 from: location.pool.clone(),
                 percent: location.percent,
                 failure: obstacle.or(location.failure.clone()),
-            })
-        };
+            });
+        }
         Self {
             name: state.pool_of_disk(disk).unwrap_or_default(),
-            moves: own.into_iter().chain(others).filter_map(move_on).collect(),
+            moves,
             problem: own.and_then(|node| state.pools.obstacle_of_copy(node, disk)),
         }
     }

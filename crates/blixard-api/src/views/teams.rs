@@ -105,16 +105,16 @@ impl SignOnView {
         audience: ClusterId,
         rules: Vec<RuleView>,
     ) -> Self {
-        let secret = provider.as_mut().and_then(|it| it.client_secret.take());
-        if let Some(client) = provider
-            .as_mut()
-            .and_then(|provider| provider.device_client.as_mut())
-        {
-            client.secret = None;
+        let mut has_secret = false;
+        if let Some(provider) = &mut provider {
+            has_secret = provider.client_secret.take().is_some();
+            if let Some(client) = &mut provider.device_client {
+                client.secret = None;
+            }
         }
         Self {
             provider,
-            has_secret: secret.is_some(),
+            has_secret,
             audience,
             rules,
         }

@@ -100,6 +100,7 @@ impl<T> FairQueue<T> {
                 return None;
             }
         }
+
         let waiting = self
             .queue
             .iter_mut()
@@ -108,14 +109,15 @@ impl<T> FairQueue<T> {
             if let Some(bucket) = &mut peer_queue.bucket {
                 bucket.fill(now);
             }
-            peer_queue
+            let is_open = peer_queue
                 .bucket
                 .as_ref()
-                .is_none_or(TokenBucket::has_tokens)
-                .then_some((peer, peer_queue))
+                .is_none_or(TokenBucket::has_tokens);
+            is_open.then_some((peer, peer_queue))
         });
         let (peer, peer_queue) =
             open.min_by_key(|(peer, peer_queue)| (peer_queue.served, **peer))?;
+
         let (bytes, waiter) = peer_queue.waiting.pop_front()?;
         self.served = self.served.max(peer_queue.served);
         peer_queue.served = peer_queue.served.saturating_add(bytes);

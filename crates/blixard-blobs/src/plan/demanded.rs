@@ -10,7 +10,7 @@ use iroh_blobs::protocol::{ChunkRanges, ChunkRangesExt};
 
 use super::super::demand::Ahead;
 use super::super::tree::{GROUP_BYTES, touched_groups};
-use super::piece::{CHUNK_BYTES, Order, State, Urgency};
+use super::piece::{Assignment, CHUNK_BYTES, State, Urgency};
 use super::source::{Source, Tier};
 use super::{Assigned, Plan};
 
@@ -27,8 +27,8 @@ const PAUSE_MS_MAX: u64 = 60_000;
 /// Maximum time that counts as a pause between two checks, in milliseconds. Workers check more often. Without
 /// workers, nothing is paused.
 const CHECK_MS_MAX: u64 = 1_000;
-/// Number of orders at which a better source counts as busy, so that one of a lower tier is asked as well.
-const BETTER_ORDERS_MAX: u32 = 4;
+/// Number of assignments at which a better source counts as busy, so that one of a lower tier is asked as well.
+const BETTER_ASSIGNMENTS_MAX: u32 = 4;
 
 /// Range of a blob that is fetched before others.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -68,9 +68,11 @@ impl Demanded {
         let is_recent = self
             .last_ms
             .is_some_and(|last_ms| now_ms < last_ms.saturating_add(PAUSE_MS));
-        let holds = self.paused_ms < PAUSE_MS_MAX && (is_reader_waiting || is_recent);
-        self.last_pause_ms = holds.then_some(now_ms);
-        holds
+        let is_paused = self.paused_ms < PAUSE_MS_MAX && (is_reader_waiting || is_recent);
+        if is_paused {
+            self.last_pause_ms = Some(now_ms);
+        }
+        is_paused
     }
 }
 
@@ -133,13 +135,17 @@ impl Plan {
         let ranges = touched_groups(&ChunkRanges::bytes(bytes), self.blobs[blob].1);
         let first = ranges.boundaries().first()?;
         let end = ranges.boundaries().last()?;
-        let has_any = |missing: &[ChunkNum]| {
-            missing.first().is_some_and(|start| start < end) && missing.last() > Some(first)
-        };
-        let pieces = self.pieces.iter().enumerate();
-        let pieces =
-            pieces.filter(|(_, piece)| piece.blob == blob && has_any(piece.missing.boundaries()));
-        let pieces = pieces.map(|(index, _)| index).collect();
+
+        let mut pieces = Vec::new();
+        for (index, piece) in self.pieces.iter().enumerate() {
+            let missing = piece.missing.boundaries();
+            if piece.blob == blob
+                && missing.first().is_some_and(|start| start < end)
+                && missing.last() > Some(first)
+            {
+                pieces.push(index);
+            }
+        }
         Some(PriorityRange {
             blob,
             ranges,
@@ -147,39 +153,28 @@ impl Plan {
         })
     }
 
-    /// Order for a source with content that a reader waits for.
-    pub(crate) fn take_demanded(&mut self, id: EndpointId, now_ms: u64) -> Option<Order> {
+    /// Assignment for a source with content that a reader waits for.
+    pub(crate) fn take_demanded(&mut self, id: EndpointId, now_ms: u64) -> Option<Assignment> {
         let source = self.sources.get(&id)?;
-        let mut gathered = None;
         for priority_range in &self.demanded.priorities {
-            let mut gathering = Gathered::default();
-            self.gather(id, source, priority_range, &mut gathering);
-            if !gathering.pieces.is_empty() {
-                gathered = Some(gathering);
-                break;
+            let mut gathered = Gathered::default();
+            self.gather(id, source, priority_range, &mut gathered);
+            if !gathered.pieces.is_empty() {
+                return self.assign_gathered(id, gathered, Urgency::Waited, now_ms);
             }
         }
-        self.assign_gathered(id, gathered?, Urgency::Waited, now_ms)
+        None
     }
 
-    /// Order for a source with content that a reader is expected to need soon: the soonest range, and as much of what
-    /// follows in the same blob as fits into one request.
-    pub(super) fn take_ahead(&mut self, id: EndpointId, now_ms: u64) -> Option<Order> {
-        let is_here = |plan: &Self, priority_range: &PriorityRange| {
-            priority_range.pieces.iter().all(|index| {
-                plan.pieces[*index]
-                    .missing
-                    .is_disjoint(&priority_range.ranges)
-            })
-        };
-        while self
-            .demanded
-            .ahead
-            .front()
-            .is_some_and(|priority_range| is_here(self, priority_range))
+    /// Assignment for a source with content that a reader is expected to need soon: the soonest range, and as much of
+    /// what follows in the same blob as fits into one request.
+    pub(super) fn take_ahead(&mut self, id: EndpointId, now_ms: u64) -> Option<Assignment> {
+        while let Some(priority_range) = self.demanded.ahead.front()
+            && self.has_arrived(priority_range)
         {
             self.demanded.ahead.pop_front();
         }
+
         let source = self.sources.get(&id)?;
         let mut gathered = Gathered::default();
         let mut blob = None;
@@ -195,18 +190,25 @@ impl Plan {
         self.assign_gathered(id, gathered, Urgency::Ahead, now_ms)
     }
 
+    fn has_arrived(&self, priority_range: &PriorityRange) -> bool {
+        priority_range.pieces.iter().all(|index| {
+            self.pieces[*index]
+                .missing
+                .is_disjoint(&priority_range.ranges)
+        })
+    }
+
     /// Returns true if a reader waits for any content.
     pub(super) fn has_waiting_reader(&self) -> bool {
         !self.demanded.priorities.is_empty()
     }
 
-    /// Returns true if a reader waits for any content of an order.
+    /// Returns true if a reader waits for any content of an assignment.
     pub(super) fn is_reader_waiting(&self, assigned: &Assigned) -> bool {
-        let is_in = |priority_range: &PriorityRange| {
+        self.demanded.priorities.iter().any(|priority_range| {
             priority_range.blob == assigned.blob
                 && !priority_range.ranges.is_disjoint(&assigned.ranges)
-        };
-        self.demanded.priorities.iter().any(is_in)
+        })
     }
 
     /// Adds what a source has of a range, and what is not requested yet.
@@ -257,7 +259,7 @@ impl Plan {
         self.sources.values().any(|other| {
             other.tier < source.tier
                 && other.can_deliver(index)
-                && (source.tier == Tier::Doubtful || other.orders < BETTER_ORDERS_MAX)
+                && (source.tier == Tier::Doubtful || other.assignments < BETTER_ASSIGNMENTS_MAX)
         })
     }
 
@@ -267,7 +269,7 @@ impl Plan {
         gathered: Gathered,
         why: Urgency,
         now_ms: u64,
-    ) -> Option<Order> {
+    ) -> Option<Assignment> {
         if gathered.pieces.is_empty() {
             return None;
         }

@@ -12,7 +12,7 @@
 //! - Content that a reader waits for comes before everything else. Until it is present, and while a guest reads, the
 //!   rest is paused, for a limited time.
 //! - Content that a reader is expected to need soon comes before the rest.
-//! - An order that a slow source would hold up is reassigned to a faster, idle source. If a reader waits for
+//! - An assignment that a slow source would hold up is reassigned to a faster, idle source. If a reader waits for
 //!   it, the faster source need not be idle.
 //! - All missing blocks of a 16 KiB group go into one request: only whole groups can be read, or served to peers.
 
@@ -31,7 +31,7 @@ use iroh_blobs::protocol::ChunkRanges;
 
 use super::tree::{inside, whole_groups};
 use demanded::Demanded;
-pub(super) use piece::{Blob, Order, Urgency};
+pub(super) use piece::{Assignment, Blob, Urgency};
 use piece::{Coverage, PIECE_BYTES_MAX, Piece, State, bytes};
 use source::Source;
 pub(super) use source::Tier;
@@ -44,10 +44,10 @@ const REQUEST_MS: u64 = 250;
 /// Time that near sources may need for all missing content, in milliseconds. If they would need longer, far sources are
 /// asked for the same content, because a reader may be waiting for it.
 const NEAR_MS_MAX: u64 = 30_000;
-/// Minimum advantage for reassigning an order, in milliseconds: the slower source must need this much longer than twice
-/// the time of the faster one. Moving an order discards the data that is on its way.
+/// Minimum advantage for reassigning an assignment, in milliseconds: the slower source must need this much longer than
+/// twice the time of the faster one. Moving an assignment discards the data that is on its way.
 const REASSIGN_GAIN_MS: u64 = 500;
-/// Time that an order stays with a source of unknown speed before it may be reassigned, in milliseconds.
+/// Time that an assignment stays with a source of unknown speed before it may be reassigned, in milliseconds.
 const SILENCE_MS: u64 = 2_000;
 /// Maximum number of range boundaries recorded for a source and blob: several times what one answer contains. Reports
 /// that would exceed it are ignored.
@@ -58,9 +58,9 @@ const REASSIGNS_MAX: u32 = 3;
 /// Next step for a worker of a source.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Next {
-    /// Fetch this order.
-    Fetch(Order),
-    /// Take the order with this number back from its worker, then ask again.
+    /// Fetch this assignment.
+    Fetch(Assignment),
+    /// Take the assignment with this number back from its worker, then ask again.
     Reassign(u64),
     /// Wait for a change: other workers are busy, and may return pieces.
     Wait,
@@ -70,7 +70,7 @@ pub(super) enum Next {
     Done,
 }
 
-/// Order that a worker is executing.
+/// The plan's record of an assignment that a worker is executing.
 #[derive(Debug)]
 struct Assigned {
     source: EndpointId,
@@ -81,7 +81,7 @@ struct Assigned {
     bytes: u64,
     received_bytes: u64,
     since_ms: u64,
-    /// Source to which the order was reassigned, if it was.
+    /// Source to which the assignment was reassigned, if it was.
     reassigned_to: Option<EndpointId>,
 }
 
@@ -151,7 +151,7 @@ impl Plan {
             .insert(source, Source::new(is_whole, tier, self.pieces.len()));
     }
 
-    /// Removes a source. The workers return its orders themselves.
+    /// Removes a source. The workers return its assignments themselves.
     pub(super) fn leave(&mut self, source: EndpointId) {
         let Some(gone) = self.sources.remove(&source) else {
             return;
@@ -163,7 +163,7 @@ impl Plan {
         }
     }
 
-    /// Gives a source no more orders. It may still finish those that it has.
+    /// Gives a source no more assignments. It may still finish those that it has.
     pub(super) fn fail(&mut self, source: EndpointId) {
         if let Some(source) = self.sources.get_mut(&source) {
             source.has_failed = true;
@@ -217,26 +217,27 @@ impl Plan {
     /// asked for more until then. Returns false while a reader waits, because the source may have received that content
     /// meanwhile.
     pub(super) fn has_plenty(&self, source: EndpointId, ms: u64) -> bool {
-        let Some(source) = self
-            .sources
-            .get(&source)
-            .filter(|_| !self.has_waiting_reader())
-        else {
+        if self.has_waiting_reader() {
+            return false;
+        }
+        let Some(source) = self.sources.get(&source) else {
             return false;
         };
         let Some(rate) = source.speed.rate() else {
             return false;
         };
-        let free = self
-            .pieces
-            .iter()
-            .zip(&source.has)
-            .filter(|(piece, has)| **has == Coverage::All && piece.is_free());
-        let mut bytes = free.scan(0u64, |sum, (piece, _)| {
-            *sum = sum.saturating_add(piece.missing_bytes);
-            Some(*sum)
-        });
-        bytes.any(|bytes| bytes >= rate.saturating_mul(ms) / 1000)
+
+        let needed_bytes = rate.saturating_mul(ms) / 1000;
+        let mut free_bytes = 0u64;
+        for (piece, has) in self.pieces.iter().zip(&source.has) {
+            if *has == Coverage::All && piece.is_free() {
+                free_bytes = free_bytes.saturating_add(piece.missing_bytes);
+                if free_bytes >= needed_bytes {
+                    return true;
+                }
+            }
+        }
+        false
     }
 
     /// Returns true if a source has all missing content of a blob, so that there is nothing more to learn from it.
@@ -270,10 +271,10 @@ impl Plan {
         if piece.state == State::Here {
             return;
         }
-        let has = source
-            .ranges
-            .get(&piece.blob)
-            .map_or(Coverage::Nothing, |ranges| piece.amount_in(ranges));
+        let has = match source.ranges.get(&piece.blob) {
+            Some(ranges) => piece.amount_in(ranges),
+            None => Coverage::Nothing,
+        };
         let had = std::mem::replace(&mut source.has[index], has);
         if had == Coverage::All {
             piece.sources -= 1;
@@ -289,18 +290,21 @@ impl Plan {
         if self.is_done() {
             return Next::Done;
         }
-        self.sources
-            .values_mut()
-            .for_each(|source| source.count_until(now_ms));
-        if let Some(order) = self.take_demanded(id, now_ms) {
-            return Next::Fetch(order);
+        for source in self.sources.values_mut() {
+            source.count_until(now_ms);
         }
-        if let Some(number) = self.find_slow_order(id, now_ms, true) {
+
+        // Content that a reader waits for comes first, and then content that a reader will need soon.
+        if let Some(assignment) = self.take_demanded(id, now_ms) {
+            return Next::Fetch(assignment);
+        }
+        if let Some(number) = self.find_slow_assignment(id, now_ms, true) {
             return Next::Reassign(number);
         }
-        if let Some(order) = self.take_ahead(id, now_ms) {
-            return Next::Fetch(order);
+        if let Some(assignment) = self.take_ahead(id, now_ms) {
+            return Next::Fetch(assignment);
         }
+
         if self.is_rest_paused(now_ms) {
             return Next::Wait;
         }
@@ -316,7 +320,8 @@ impl Plan {
         if let Some((index, ranges)) = self.choose_part(source) {
             return Next::Fetch(self.assign(id, vec![index], ranges, Urgency::Rest, now_ms));
         }
-        if let Some(number) = self.find_slow_order(id, now_ms, false) {
+
+        if let Some(number) = self.find_slow_assignment(id, now_ms, false) {
             return Next::Reassign(number);
         }
         if self.assigned.is_empty() {
@@ -333,7 +338,7 @@ impl Plan {
         ranges: ChunkRanges,
         why: Urgency,
         now_ms: u64,
-    ) -> Order {
+    ) -> Assignment {
         self.last_number += 1;
         let number = self.last_number;
         let blob = self.pieces[pieces[0]].blob;
@@ -342,30 +347,28 @@ impl Plan {
             self.pieces[*index].state = State::Assigned;
         }
         if let Some(source) = self.sources.get_mut(&id) {
-            source.orders += 1;
+            source.assignments += 1;
         }
-        let order = Order {
+        let assignment = Assignment {
             number,
             hash,
             blob_bytes,
             ranges: ranges.clone(),
             why,
         };
-        let bytes = order.bytes();
-        let since_ms = now_ms;
         let assigned = Assigned {
             source: id,
             blob,
             pieces,
             ranges,
             why,
-            bytes,
+            bytes: assignment.bytes(),
             received_bytes: 0,
-            since_ms,
+            since_ms: now_ms,
             reassigned_to: None,
         };
         self.assigned.insert(number, assigned);
-        order
+        assignment
     }
 
     /// Pieces of one blob to request from a source: as many as it delivers in the duration of a request.
@@ -388,15 +391,15 @@ impl Plan {
             if preferred.iter().any(|better| better.can_deliver(index)) {
                 return None;
             }
-            let is_spread = || {
-                sharing
-                    .iter()
-                    .any(|(_, peer)| peer.has[index] == Coverage::All)
-            };
-            let kind = match sharing.is_empty() {
-                true => 0,
-                false if is_spread() => 2,
-                false => u8::from(!self.is_mine(piece.key, &sharing)),
+            let kind = if sharing.is_empty() {
+                0
+            } else if sharing
+                .iter()
+                .any(|(_, peer)| peer.has[index] == Coverage::All)
+            {
+                2
+            } else {
+                u8::from(!self.is_mine(piece.key, &sharing))
             };
             if kind > 0 && is_reserve {
                 return None;
@@ -409,8 +412,10 @@ impl Plan {
             };
             Some((kind, piece.sources, tie))
         };
+
         let ranked = (0..self.pieces.len()).filter_map(|index| Some((rank(index)?, index)));
         let (best, first) = ranked.min()?;
+
         let room = source.rate().saturating_mul(REQUEST_MS) / 1000;
         let mut left = room
             .min(PIECE_BYTES_MAX)
@@ -436,7 +441,10 @@ impl Plan {
                 return None;
             }
             let ranges = &piece.missing & source.ranges.get(&piece.blob)?;
-            (!ranges.is_empty()).then_some((index, ranges))
+            if ranges.is_empty() {
+                return None;
+            }
+            Some((index, ranges))
         });
         parts.max_by_key(|(index, ranges)| bytes(ranges, self.blobs[self.pieces[*index].blob].1))
     }
@@ -482,7 +490,7 @@ impl Plan {
     /// share it deliver more than half as much as it does or, if they are nearer, enough.
     fn is_reserve(&self, source: &Source, sharing: &[(&EndpointId, &Source)]) -> bool {
         let is_farther = sharing.iter().any(|(_, peer)| peer.tier < source.tier);
-        let mut busy = sharing.iter().filter(|(_, peer)| peer.orders > 0);
+        let mut busy = sharing.iter().filter(|(_, peer)| peer.assignments > 0);
         if is_farther {
             return busy.next().is_some() && self.near_suffice();
         }
@@ -524,9 +532,9 @@ impl Plan {
         sharing.iter().all(|(id, _)| draw(id) < own)
     }
 
-    /// Finds an order that this source would complete so much sooner than its current source that moving it pays, and
-    /// marks it as reassigned. With `must_be_waited`, considers only orders that a reader waits for.
-    fn find_slow_order(
+    /// Finds an assignment that this source would complete so much sooner than its current source that moving it pays,
+    /// and marks it as reassigned. With `must_be_waited`, considers only assignments that a reader waits for.
+    fn find_slow_assignment(
         &mut self,
         id: EndpointId,
         now_ms: u64,
@@ -539,45 +547,54 @@ impl Plan {
         let own_rate = source
             .speed
             .rate()
-            .map(|rate| rate / u64::from(source.orders + 1));
-        let time_ms = |bytes: u64, rate: u64| {
-            bytes
-                .saturating_mul(1000)
-                .checked_div(rate)
-                .unwrap_or(u64::MAX)
-        };
-        let orders = self.assigned.iter().filter_map(|(number, assigned)| {
-            let may_move = |index: &usize| {
+            .map(|rate| rate / u64::from(source.assignments + 1));
+        let assignments = self.assigned.iter().filter_map(|(number, assigned)| {
+            if assigned.reassigned_to.is_some() || assigned.source == id {
+                return None;
+            }
+            let may_move = assigned.pieces.iter().all(|index| {
                 source.has[*index] == Coverage::All && self.pieces[*index].moves < REASSIGNS_MAX
-            };
-            if assigned.reassigned_to.is_some()
-                || assigned.source == id
-                || !assigned.pieces.iter().all(may_move)
-            {
+            });
+            if !may_move {
                 return None;
             }
             if must_be_waited && !self.is_reader_waiting(assigned) {
                 return None;
             }
+
             let rest = assigned.bytes.saturating_sub(assigned.received_bytes);
             let holder = self.sources.get(&assigned.source)?;
-            let rate = match holder.speed.rate().filter(|rate| *rate > 0) {
-                Some(rate) => rate / u64::from(holder.orders.max(1)),
-                None if now_ms.saturating_sub(assigned.since_ms) >= SILENCE_MS => 0,
-                None => return None,
+            let rate = match holder.speed.rate() {
+                Some(rate @ 1..) => rate / u64::from(holder.assignments.max(1)),
+                _ if now_ms.saturating_sub(assigned.since_ms) >= SILENCE_MS => 0,
+                _ => return None,
             };
             // A source whose speed is unknown may be slow as well.
-            let here_ms = own_rate.map_or(SILENCE_MS, |own_rate| time_ms(rest, own_rate));
-            let there_ms = time_ms(rest, rate);
-            let is_worth_it = there_ms > here_ms.saturating_mul(2).saturating_add(REASSIGN_GAIN_MS);
-            is_worth_it.then_some((there_ms, *number))
+            let here_ms = match own_rate {
+                Some(own_rate) => Self::transfer_ms(rest, own_rate),
+                None => SILENCE_MS,
+            };
+            let there_ms = Self::transfer_ms(rest, rate);
+            if there_ms <= here_ms.saturating_mul(2).saturating_add(REASSIGN_GAIN_MS) {
+                return None;
+            }
+            Some((there_ms, *number))
         });
-        let (_, number) = orders.max()?;
+
+        let (_, number) = assignments.max()?;
         self.assigned.get_mut(&number)?.reassigned_to = Some(id);
         Some(number)
     }
 
-    /// Records how many bytes of an order have arrived so far.
+    /// Time for some bytes at a rate in bytes per second. At a rate of 0 they never arrive.
+    fn transfer_ms(bytes: u64, rate: u64) -> u64 {
+        bytes
+            .saturating_mul(1000)
+            .checked_div(rate)
+            .unwrap_or(u64::MAX)
+    }
+
+    /// Records how many bytes of an assignment have arrived so far.
     pub(super) fn received(&mut self, number: u64, bytes: u64, now_ms: u64) {
         let Some(assigned) = self.assigned.get_mut(&number) else {
             return;
@@ -590,8 +607,8 @@ impl Plan {
         }
     }
 
-    /// Ends an order that arrived completely. Returns true if other workers may have new work because of that. The
-    /// order's own worker asks again in any case.
+    /// Ends an assignment that arrived completely. Returns true if other workers may have new work because of that. The
+    /// assignment's own worker asks again in any case.
     pub(super) fn finish(&mut self, number: u64, now_ms: u64) -> bool {
         let Some(assigned) = self.end(number, now_ms) else {
             return false;
@@ -600,13 +617,13 @@ impl Plan {
         let is_idle = self
             .sources
             .get(&assigned.source)
-            .is_none_or(|source| source.orders == 0);
+            .is_none_or(|source| source.assignments == 0);
         has_rest || is_idle || assigned.why == Urgency::Waited || self.is_done()
     }
 
-    /// Ends an order that did not arrive completely, so that the rest is requested again. `present` is what this node
-    /// has of the blob.
-    pub(super) fn return_order(&mut self, number: u64, present: &ChunkRanges, now_ms: u64) {
+    /// Ends an assignment that did not arrive completely, so that the rest is requested again. `present` is what this
+    /// node has of the blob.
+    pub(super) fn return_assignment(&mut self, number: u64, present: &ChunkRanges, now_ms: u64) {
         if let Some(assigned) = self.end(number, now_ms) {
             self.update_pieces(&assigned, present);
         }
@@ -616,12 +633,12 @@ impl Plan {
         let assigned = self.assigned.remove(&number)?;
         if let Some(source) = self.sources.get_mut(&assigned.source) {
             source.count_until(now_ms);
-            source.orders = source.orders.saturating_sub(1);
+            source.assignments = source.assignments.saturating_sub(1);
         }
         Some(assigned)
     }
 
-    /// Updates the pieces of an order that has ended. Returns true if any of their content is still missing.
+    /// Updates the pieces of an assignment that has ended. Returns true if any of their content is still missing.
     fn update_pieces(&mut self, assigned: &Assigned, present: &ChunkRanges) -> bool {
         let blob_bytes = self.blobs[assigned.blob].1;
         let mut has_rest = false;
@@ -639,9 +656,9 @@ impl Plan {
                 reserved_for: assigned.reassigned_to,
             };
             let sources: Vec<EndpointId> = self.sources.keys().copied().collect();
-            sources
-                .into_iter()
-                .for_each(|source| self.update_source(source, *index));
+            for source in sources {
+                self.update_source(source, *index);
+            }
         }
         has_rest
     }

@@ -32,8 +32,8 @@ pub(crate) struct Blob {
 
 /// Request to one source for ranges of one blob.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Order {
-    /// Identifies the order in the plan.
+pub(crate) struct Assignment {
+    /// Identifies the assignment in the plan.
     pub(crate) number: u64,
     pub(crate) hash: BlobHash,
     /// Length of the complete blob in bytes.
@@ -67,8 +67,8 @@ impl Urgency {
     }
 }
 
-impl Order {
-    /// Length of the ordered content in bytes.
+impl Assignment {
+    /// Length of the assigned content in bytes.
     pub(crate) fn bytes(&self) -> u64 {
         bytes(&self.ranges, self.blob_bytes)
     }

@@ -43,7 +43,7 @@ struct Host {
 struct Flow {
     from: usize,
     to: usize,
-    order: Order,
+    assignment: Assignment,
     begins_ms: u64,
     left: u64,
 }
@@ -136,7 +136,7 @@ impl Swarm {
             assert!(self.now_ms < END_MS, "it takes for ever");
             self.remove_dead();
             self.exchange_ranges();
-            self.order();
+            self.assignment();
             self.transfer();
             self.now_ms += STEP_MS;
         }
@@ -156,7 +156,7 @@ impl Swarm {
             for at in (0..self.flows.len()).rev() {
                 if self.flows[at].from == dead || self.flows[at].to == dead {
                     let flow = self.flows.swap_remove(at);
-                    self.return_order(flow);
+                    self.return_assignment(flow);
                 }
             }
             for host in self.receivers() {
@@ -169,12 +169,12 @@ impl Swarm {
         }
     }
 
-    /// Returns an order to the plan. Content that has arrived is kept in whole groups of 16 KiB.
-    fn return_order(&mut self, flow: Flow) {
-        let came = flow.order.bytes() - flow.left;
+    /// Returns an assignment to the plan. Content that has arrived is kept in whole groups of 16 KiB.
+    fn return_assignment(&mut self, flow: Flow) {
+        let came = flow.assignment.bytes() - flow.left;
         let mut kept = ChunkRanges::empty();
         let mut rest = came / (16 << 10) * 16;
-        for pair in flow.order.ranges.boundaries().chunks(2) {
+        for pair in flow.assignment.ranges.boundaries().chunks(2) {
             let first = pair[0].0;
             let end = pair.get(1).map_or(u64::MAX, |end| end.0);
             let end = end.min(first + rest);
@@ -186,7 +186,7 @@ impl Swarm {
         let host = &mut self.hosts[flow.to];
         host.has |= kept;
         if let Some(plan) = &mut host.plan {
-            plan.return_order(flow.order.number, &host.has, self.now_ms);
+            plan.return_assignment(flow.assignment.number, &host.has, self.now_ms);
         }
     }
 
@@ -208,7 +208,7 @@ impl Swarm {
         }
     }
 
-    fn order(&mut self) {
+    fn assignment(&mut self) {
         for host in self.receivers() {
             if self.is_dead(host) {
                 continue;
@@ -222,27 +222,27 @@ impl Swarm {
                 for _ in busy..WORKERS_PER_SOURCE {
                     let plan = self.hosts[host].plan.as_mut().expect("receivers have one");
                     match plan.take(key(source), self.now_ms) {
-                        Next::Fetch(order) => {
-                            let left = order.bytes();
+                        Next::Fetch(assignment) => {
+                            let left = assignment.bytes();
                             let begins_ms = self.now_ms + self.round_trip_ms;
                             self.flows.push(Flow {
                                 from: source,
                                 to: host,
-                                order,
+                                assignment,
                                 begins_ms,
                                 left,
                             });
                         }
                         Next::Reassign(number) => {
                             let is_it =
-                                |flow: &Flow| flow.to == host && flow.order.number == number;
+                                |flow: &Flow| flow.to == host && flow.assignment.number == number;
                             let at = self
                                 .flows
                                 .iter()
                                 .position(is_it)
-                                .expect("the order has a flow");
+                                .expect("the assignment has a flow");
                             let flow = self.flows.swap_remove(at);
-                            self.return_order(flow);
+                            self.return_assignment(flow);
                         }
                         Next::Wait | Next::Starve | Next::Done => break,
                     }
@@ -296,7 +296,11 @@ impl Swarm {
             self.hosts[flow.from].sent += bytes;
             self.hosts[flow.to].received += bytes;
             if let Some(plan) = &mut self.hosts[flow.to].plan {
-                plan.received(flow.order.number, flow.order.bytes() - flow.left, end_ms);
+                plan.received(
+                    flow.assignment.number,
+                    flow.assignment.bytes() - flow.left,
+                    end_ms,
+                );
             }
         }
         for at in (0..self.flows.len()).rev() {
@@ -311,11 +315,11 @@ impl Swarm {
                 // The hash shows that the content is wrong. The receiver keeps none of it, and asks this source last
                 // from then on.
                 plan.place(key(flow.from), Tier::Doubtful);
-                plan.return_order(flow.order.number, &host.has, end_ms);
+                plan.return_assignment(flow.assignment.number, &host.has, end_ms);
                 continue;
             }
-            host.has |= flow.order.ranges.clone();
-            plan.finish(flow.order.number, end_ms);
+            host.has |= flow.assignment.ranges.clone();
+            plan.finish(flow.assignment.number, end_ms);
             if plan.is_done() {
                 host.done_ms = Some(end_ms);
             }
@@ -436,7 +440,7 @@ fn another_site_fetches_at_most_two_copies_from_afar() {
     {
         assert!(swarm.now_ms < END_MS, "it takes for ever");
         swarm.exchange_ranges();
-        swarm.order();
+        swarm.assignment();
         let before: Vec<u64> = swarm.flows.iter().map(|flow| flow.left).collect();
         let rates = swarm.rates();
         for ((flow, left), rate) in swarm.flows.iter().zip(before).zip(rates) {

@@ -6,7 +6,7 @@ use iroh_blobs::protocol::ChunkRanges;
 
 use super::piece::Coverage;
 
-/// Order in which sources are asked. Sources of a later tier are asked for what the earlier ones do not have.
+/// Rank by which sources are asked. Sources of a later tier are asked for what the earlier tiers do not have.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Tier {
     /// At this node's site or, if no site is named, not far away.
@@ -23,7 +23,7 @@ const SPEED_MS: u64 = 4_000;
 /// Time that a source must have worked until its speed counts as known, in milliseconds.
 const SPEED_KNOWN_MS: u64 = 200;
 
-/// Speed at which a source delivers while it has orders.
+/// Speed at which a source delivers while it has assignments.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Speed {
     bytes: u64,
@@ -50,7 +50,10 @@ impl Speed {
 
     /// Bytes per second, once known.
     pub(super) fn rate(&self) -> Option<u64> {
-        (self.busy_ms >= SPEED_KNOWN_MS).then(|| self.bytes.saturating_mul(1000) / self.busy_ms)
+        if self.busy_ms < SPEED_KNOWN_MS {
+            return None;
+        }
+        Some(self.bytes.saturating_mul(1000) / self.busy_ms)
     }
 }
 
@@ -60,34 +63,32 @@ pub(super) struct Source {
     /// True if the source had the complete image from the start, false if it is fetching the image like this node.
     pub(super) is_whole: bool,
     pub(super) tier: Tier,
-    /// True if the source has failed: it finishes its orders, and gets no more.
+    /// True if the source has failed: it finishes its assignments, and gets no more.
     pub(super) has_failed: bool,
     /// Amount that the source has of each piece.
     pub(super) has: Vec<Coverage>,
     /// Ranges that the source has of each blob, by the blob's index in the plan.
     pub(super) ranges: BTreeMap<usize, ChunkRanges>,
-    /// Number of orders that the source is working on.
-    pub(super) orders: u32,
+    /// Number of assignments that the source is working on.
+    pub(super) assignments: u32,
     pub(super) speed: Speed,
 }
 
 impl Source {
     pub(super) fn new(is_whole: bool, tier: Tier, pieces: usize) -> Self {
-        let has = vec![Coverage::Nothing; pieces];
-        let ranges = BTreeMap::new();
         Self {
             is_whole,
             tier,
             has_failed: false,
-            has,
-            ranges,
-            orders: 0,
+            has: vec![Coverage::Nothing; pieces],
+            ranges: BTreeMap::new(),
+            assignments: 0,
             speed: Speed::default(),
         }
     }
 
     pub(super) fn count_until(&mut self, now_ms: u64) {
-        self.speed.until(now_ms, self.orders > 0);
+        self.speed.until(now_ms, self.assignments > 0);
     }
 
     /// Returns true if the source has all missing content of a piece, and has not failed.

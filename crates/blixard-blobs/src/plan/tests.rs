@@ -53,18 +53,18 @@ fn ahead(number: u64, ranges: impl IntoIterator<Item = Range<u64>>) -> Ahead {
 }
 
 #[track_caller]
-fn fetch(next: Next) -> Order {
+fn fetch(next: Next) -> Assignment {
     match next {
-        Next::Fetch(order) => order,
-        other => panic!("expected an order: {other:?}"),
+        Next::Fetch(assignment) => assignment,
+        other => panic!("expected an assignment: {other:?}"),
     }
 }
 
-/// Has a source complete an order at some speed. Returns the time at its end.
-fn deliver(plan: &mut Plan, order: &Order, now_ms: u64, bytes_a_ms: u64) -> u64 {
-    let end_ms = now_ms + order.bytes() / bytes_a_ms;
-    plan.received(order.number, order.bytes(), end_ms);
-    plan.finish(order.number, end_ms);
+/// Has a source complete an assignment at some speed. Returns the time at its end.
+fn deliver(plan: &mut Plan, assignment: &Assignment, now_ms: u64, bytes_a_ms: u64) -> u64 {
+    let end_ms = now_ms + assignment.bytes() / bytes_a_ms;
+    plan.received(assignment.number, assignment.bytes(), end_ms);
+    plan.finish(assignment.number, end_ms);
     end_ms
 }
 
@@ -172,20 +172,22 @@ fn reported_ranges_are_limited_to_the_blob_and_in_number() {
 
 #[test]
 fn a_request_for_the_end_of_a_blob_includes_the_proof_of_its_length() {
-    let order = |ranges| Order {
+    let assignment = |ranges| Assignment {
         number: 1,
         hash: HASH,
         blob_bytes: PIECE + 17,
         ranges,
         why: Urgency::Rest,
     };
-    let proves_length = |order: &Order| {
-        let request = order.request();
-        request != GetRequest::blob_ranges(request.hash, order.ranges.clone())
+    let proves_length = |assignment: &Assignment| {
+        let request = assignment.request();
+        request != GetRequest::blob_ranges(request.hash, assignment.ranges.clone())
     };
-    assert!(proves_length(&order(ChunkRanges::bytes(PIECE..PIECE + 17))));
+    assert!(proves_length(&assignment(ChunkRanges::bytes(
+        PIECE..PIECE + 17
+    ))));
     assert!(
-        !proves_length(&order(ChunkRanges::bytes(0..PIECE))),
+        !proves_length(&assignment(ChunkRanges::bytes(0..PIECE))),
         "a request without the end of the blob includes the proof of its length"
     );
 }
@@ -201,8 +203,8 @@ fn only_ranges_that_a_source_has_are_requested_from_it() {
         !plan.learn(id(1), HASH, &second),
         "known ranges count as new"
     );
-    let order = fetch(plan.take(id(1), 0));
-    assert_eq!(order.ranges, second);
+    let assignment = fetch(plan.take(id(1), 0));
+    assert_eq!(assignment.ranges, second);
     assert_eq!(
         plan.take(id(1), 0),
         Next::Wait,
@@ -214,7 +216,7 @@ fn only_ranges_that_a_source_has_are_requested_from_it() {
     let part = fetch(plan.take(id(1), 0));
     assert_eq!(part.ranges, begin);
     plan.finish(part.number, 1);
-    plan.finish(order.number, 1);
+    plan.finish(assignment.number, 1);
     assert!(!plan.has_all(id(1), HASH) && !plan.is_done());
     assert_eq!(plan.take(id(1), 1), Next::Starve);
     plan.learn(id(1), HASH, &ChunkRanges::all());
@@ -231,14 +233,14 @@ fn only_ranges_that_a_source_has_are_requested_from_it() {
 }
 
 #[test]
-fn returned_orders_go_to_another_source() {
+fn returned_assignments_go_to_another_source() {
     let mut plan = plan(2 * PIECE, &[(1, Tier::Near), (2, Tier::Near)]);
     let first = fetch(plan.take(id(1), 0));
     let other = fetch(plan.take(id(2), 0));
     assert!(first.ranges != other.ranges);
     assert_eq!(plan.take(id(2), 0), Next::Wait);
     plan.leave(id(1));
-    plan.return_order(first.number, &ChunkRanges::bytes(0..PIECE / 2), 1);
+    plan.return_assignment(first.number, &ChunkRanges::bytes(0..PIECE / 2), 1);
     let again = fetch(plan.take(id(2), 1));
     assert_eq!(
         again.bytes(),
@@ -261,9 +263,9 @@ fn near_sources_are_preferred_unless_they_are_too_slow() {
         !matches!(plan.take(id(2), 0), Next::Fetch(_)),
         "a far source is used although a near one has everything"
     );
-    let order = fetch(plan.take(id(1), 0));
+    let assignment = fetch(plan.take(id(1), 0));
     // With one piece per second, the missing content takes another minute.
-    let now = deliver(&mut plan, &order, 0, PIECE / 1000);
+    let now = deliver(&mut plan, &assignment, 0, PIECE / 1000);
     fetch(plan.take(id(1), now));
     assert!(
         matches!(plan.take(id(2), now), Next::Fetch(_)),
@@ -284,41 +286,41 @@ fn near_sources_are_preferred_unless_they_are_too_slow() {
 #[test]
 fn faster_sources_get_longer_requests() {
     let mut plan = plan(512 * PIECE, &[(1, Tier::Near)]);
-    let order = fetch(plan.take(id(1), 0));
+    let assignment = fetch(plan.take(id(1), 0));
     assert_eq!(
-        order.bytes(),
+        assignment.bytes(),
         PIECE,
         "the first request is longer than one piece"
     );
-    let mut now = deliver(&mut plan, &order, 0, PIECE / 250);
-    let order = fetch(plan.take(id(1), now));
+    let mut now = deliver(&mut plan, &assignment, 0, PIECE / 250);
+    let assignment = fetch(plan.take(id(1), now));
     assert_eq!(
-        order.bytes(),
+        assignment.bytes(),
         PIECE,
         "the source delivers one piece in the duration of a request"
     );
     for _ in 0..30 {
-        let order = fetch(plan.take(id(1), now));
-        now = deliver(&mut plan, &order, now, PIECE / 25);
+        let assignment = fetch(plan.take(id(1), now));
+        now = deliver(&mut plan, &assignment, now, PIECE / 25);
     }
-    plan.finish(order.number, now);
-    let order = fetch(plan.take(id(1), now));
+    plan.finish(assignment.number, now);
+    let assignment = fetch(plan.take(id(1), now));
     assert!(
-        (4 * PIECE..=12 * PIECE).contains(&order.bytes()),
+        (4 * PIECE..=12 * PIECE).contains(&assignment.bytes()),
         "{} bytes at ten pieces per request duration",
-        order.bytes()
+        assignment.bytes()
     );
 }
 
 #[test]
-fn orders_of_slow_sources_are_reassigned_a_limited_number_of_times() {
+fn assignments_of_slow_sources_are_reassigned_a_limited_number_of_times() {
     let mut plan = plan(2 * PIECE, &[(1, Tier::Near), (2, Tier::Near)]);
     let slow = fetch(plan.take(id(1), 0));
     let fast = fetch(plan.take(id(2), 0));
     assert_eq!(
         plan.take(id(2), 10),
         Next::Wait,
-        "an order is reassigned without a known speed"
+        "an assignment is reassigned without a known speed"
     );
     let now = deliver(&mut plan, &fast, 0, PIECE / 500);
     plan.received(slow.number, 16 << 10, now);
@@ -326,17 +328,17 @@ fn orders_of_slow_sources_are_reassigned_a_limited_number_of_times() {
     assert_eq!(
         plan.take(id(2), now),
         Next::Wait,
-        "an order is reassigned twice"
+        "an assignment is reassigned twice"
     );
-    plan.return_order(slow.number, &ChunkRanges::bytes(0..16 << 10), now);
+    plan.return_assignment(slow.number, &ChunkRanges::bytes(0..16 << 10), now);
     assert!(
         !matches!(plan.take(id(1), now), Next::Fetch(_)),
-        "the order is reserved for the fast source"
+        "the assignment is reserved for the fast source"
     );
     let again = fetch(plan.take(id(2), now));
     assert_eq!(again.bytes(), PIECE - (16 << 10));
     plan.leave(id(2));
-    plan.return_order(again.number, &ChunkRanges::empty(), now);
+    plan.return_assignment(again.number, &ChunkRanges::empty(), now);
     assert!(
         matches!(plan.take(id(1), now), Next::Fetch(_)),
         "the slow source is not used as the only one"
@@ -344,7 +346,7 @@ fn orders_of_slow_sources_are_reassigned_a_limited_number_of_times() {
 }
 
 #[test]
-fn a_reassigned_order_is_reserved_for_its_new_source() {
+fn a_reassigned_assignment_is_reserved_for_its_new_source() {
     let mut plan = plan(
         3 * PIECE,
         &[(1, Tier::Near), (2, Tier::Near), (3, Tier::Near)],
@@ -353,11 +355,11 @@ fn a_reassigned_order_is_reserved_for_its_new_source() {
     let now = deliver(&mut plan, &fast, 0, PIECE / 500);
     plan.received(slow.number, 16 << 10, now);
     assert_eq!(plan.take(id(2), now), Next::Reassign(slow.number));
-    plan.return_order(slow.number, &ChunkRanges::empty(), now);
+    plan.return_assignment(slow.number, &ChunkRanges::empty(), now);
     plan.finish(other.number, now);
     assert!(
         !matches!(plan.take(id(3), now), Next::Fetch(_)),
-        "the order is reserved for source 2"
+        "the assignment is reserved for source 2"
     );
     assert_eq!(fetch(plan.take(id(2), now)).ranges, slow.ranges);
 }
@@ -366,12 +368,12 @@ fn a_reassigned_order_is_reserved_for_its_new_source() {
 fn the_last_piece_is_reassigned_from_a_silent_source() {
     let mut plan = plan(2 * PIECE, &[(1, Tier::Near), (2, Tier::Near)]);
     let silent = fetch(plan.take(id(1), 0));
-    let order = fetch(plan.take(id(2), 0));
-    let now = deliver(&mut plan, &order, 0, PIECE / 400);
+    let assignment = fetch(plan.take(id(2), 0));
+    let now = deliver(&mut plan, &assignment, 0, PIECE / 400);
     assert_eq!(
         plan.take(id(2), now),
         Next::Wait,
-        "an order is reassigned too early"
+        "an assignment is reassigned too early"
     );
     assert_eq!(plan.take(id(2), SILENCE_MS), Next::Reassign(silent.number));
 }
@@ -450,7 +452,7 @@ fn random_sources_deliver_everything_without_duplicate_requests() {
             seed,
         );
         let mut has: BTreeMap<u8, ChunkRanges> = BTreeMap::new();
-        let mut orders: Vec<(u8, Order)> = Vec::new();
+        let mut assignments: Vec<(u8, Assignment)> = Vec::new();
         let mut now = 0;
         for step in 0..2000 {
             now += roll(300);
@@ -464,11 +466,11 @@ fn random_sources_deliver_everything_without_duplicate_requests() {
             }
             // In the end one source has everything and stays.
             let is_ending = step > 400;
-            let of_all = |orders: &[(u8, Order)]| {
-                orders
+            let of_all = |assignments: &[(u8, Assignment)]| {
+                assignments
                     .iter()
-                    .fold(ChunkRanges::empty(), |assigned, (_, order)| {
-                        &assigned | &order.ranges
+                    .fold(ChunkRanges::empty(), |assigned, (_, assignment)| {
+                        &assigned | &assignment.ranges
                     })
             };
             match if is_ending { 5 + roll(5) } else { roll(10) } {
@@ -492,53 +494,58 @@ fn random_sources_deliver_everything_without_duplicate_requests() {
                     }
                     plan.learn(id(9), HASH, &all);
                 }
-                6 if !orders.is_empty() => {
-                    let at = usize::try_from(roll(orders.len() as u64)).expect("it is small");
-                    let (_, order) = orders.swap_remove(at);
-                    plan.received(order.number, order.bytes(), now);
-                    plan.finish(order.number, now);
-                    here |= order.ranges;
+                6 if !assignments.is_empty() => {
+                    let at = usize::try_from(roll(assignments.len() as u64)).expect("it is small");
+                    let (_, assignment) = assignments.swap_remove(at);
+                    plan.received(assignment.number, assignment.bytes(), now);
+                    plan.finish(assignment.number, now);
+                    here |= assignment.ranges;
                 }
-                7 if !orders.is_empty() && roll(2) == 0 => {
-                    let at = usize::try_from(roll(orders.len() as u64)).expect("it is small");
-                    let (_, order) = orders.swap_remove(at);
-                    let came = &order.ranges & &ChunkRanges::bytes(0..roll(bytes));
+                7 if !assignments.is_empty() && roll(2) == 0 => {
+                    let at = usize::try_from(roll(assignments.len() as u64)).expect("it is small");
+                    let (_, assignment) = assignments.swap_remove(at);
+                    let came = &assignment.ranges & &ChunkRanges::bytes(0..roll(bytes));
                     here |= came;
-                    plan.return_order(order.number, &here, now);
+                    plan.return_assignment(assignment.number, &here, now);
                 }
                 _ => {
                     let source = if is_ending && roll(2) == 0 { 9 } else { source };
                     match plan.take(id(source), now) {
-                        Next::Fetch(order) => {
-                            let held = has.get(&source).expect("a removed source gets no orders");
+                        Next::Fetch(assignment) => {
+                            let held = has
+                                .get(&source)
+                                .expect("a removed source gets no assignments");
                             assert!(
-                                held.is_superset(&order.ranges),
-                                "seed {seed}: the source lacks some of the order"
+                                held.is_superset(&assignment.ranges),
+                                "seed {seed}: the source lacks some of the assignment"
                             );
                             assert!(
-                                (&order.ranges & &here).is_empty(),
+                                (&assignment.ranges & &here).is_empty(),
                                 "seed {seed}: present content is requested"
                             );
                             assert!(
-                                (&order.ranges & &of_all(&orders)).is_empty(),
+                                (&assignment.ranges & &of_all(&assignments)).is_empty(),
                                 "seed {seed}: content is requested twice"
                             );
-                            assert!(!order.ranges.is_empty());
-                            let beside =
-                                &(&touched_groups(&order.ranges, bytes) - &order.ranges) - &here;
+                            assert!(!assignment.ranges.is_empty());
+                            let beside = &(&touched_groups(&assignment.ranges, bytes)
+                                - &assignment.ranges)
+                                - &here;
                             assert!(beside.is_empty(), "seed {seed}: a group is split");
-                            orders.push((source, order));
+                            assignments.push((source, assignment));
                         }
                         Next::Reassign(number) => {
-                            let at = orders.iter().position(|(_, order)| order.number == number);
-                            let (_, order) =
-                                orders.swap_remove(at.expect("the order is being executed"));
-                            plan.return_order(order.number, &here, now);
+                            let at = assignments
+                                .iter()
+                                .position(|(_, assignment)| assignment.number == number);
+                            let (_, assignment) = assignments
+                                .swap_remove(at.expect("the assignment is being executed"));
+                            plan.return_assignment(assignment.number, &here, now);
                         }
                         Next::Done => {
                             assert!(here.is_superset(&all), "seed {seed}: something is missing")
                         }
-                        Next::Starve => assert!(orders.is_empty()),
+                        Next::Starve => assert!(assignments.is_empty()),
                         Next::Wait => {}
                     }
                 }
@@ -579,8 +586,8 @@ fn a_source_with_enough_pieces_is_not_polled() {
         !plan.has_plenty(id(1), 1000),
         "the speed of the source is unknown"
     );
-    let order = fetch(plan.take(id(1), 0));
-    let now = deliver(&mut plan, &order, 0, PIECE / 250);
+    let assignment = fetch(plan.take(id(1), 0));
+    let now = deliver(&mut plan, &assignment, 0, PIECE / 250);
     assert!(plan.has_plenty(id(1), 10_000), "the rest takes 15 s");
     assert!(!plan.has_plenty(id(1), 20_000));
     plan.demand(std::iter::once((HASH, 40 * PIECE..41 * PIECE)), now);

@@ -181,6 +181,7 @@ impl Store {
             // Create the file before there is any blob. Blobs without it count as damage.
             write_private(&names, b"{}\n")?;
         }
+
         for file in fs::read_dir(&temp)
             .context("list the temporary files")?
             .flatten()
@@ -188,23 +189,21 @@ impl Store {
             fs::remove_file(file.path())
                 .with_context(|| format!("remove {}", file.path().display()))?;
         }
+
         let blobs = scan(&data).with_context(|| format!("list the blobs in {}", data.display()))?;
         let table = Mutex::new(BlobTable {
             blobs,
             ..BlobTable::default()
         });
         let names = KeptFile::open(&names, &FILE_KIND)?;
-        let is_closed = AtomicBool::default();
-        let locks = Locks::default();
-        let released = Notify::new();
         let store = Self(Arc::new(Inner {
             data,
             temp,
             names,
             table,
-            is_closed,
-            locks,
-            released,
+            is_closed: AtomicBool::default(),
+            locks: Locks::default(),
+            released: Notify::new(),
         }));
         store.collect();
         Ok(store)
@@ -222,10 +221,10 @@ impl Store {
 
     /// Fails once the store is closed, because another process may use its folder by then.
     fn check_open(&self) -> io::Result<()> {
-        match self.0.is_closed.load(Ordering::Relaxed) {
-            true => Err(io::Error::other("the node is being stopped")),
-            false => Ok(()),
+        if self.0.is_closed.load(Ordering::Relaxed) {
+            return Err(io::Error::other("the node is being stopped"));
         }
+        Ok(())
     }
 
     /// Folder with the blobs, and the one with temporary files.
@@ -267,17 +266,19 @@ impl Store {
 
     /// Watches the content of a blob that is on this node. The channel closes when the blob is removed.
     pub(super) fn watch(&self, blob: Part) -> watch::Receiver<Held> {
-        let missing = || {
-            Arc::new(watch::Sender::new(Held {
-                bytes: blob.bytes,
-                ..Held::default()
-            }))
-        };
         self.table()
             .blobs
             .entry(blob.hash)
-            .or_insert_with(missing)
+            .or_insert_with(|| Self::new_record(blob))
             .subscribe()
+    }
+
+    /// Returns the record of a blob of which this node has no content yet.
+    fn new_record(blob: Part) -> Arc<watch::Sender<Held>> {
+        Arc::new(watch::Sender::new(Held {
+            bytes: blob.bytes,
+            ..Held::default()
+        }))
     }
 
     /// Keeps the parts of an image, present or not.
@@ -494,29 +495,24 @@ impl Store {
     /// # Errors
     /// When the disk fails, or the node is being stopped. The ranges are then still doubtful at the next start.
     pub(super) fn prove(&self, hash: BlobHash) -> io::Result<()> {
-        let doubted = || {
-            let known = self.table().blobs.get(&hash).cloned()?;
-            let held = known.borrow().clone();
-            (!held.doubtful.is_empty()).then_some((known, held))
-        };
-        if doubted().is_none() {
+        if self.doubted(hash).is_none() {
             return Ok(());
         }
+
         // Every writer of the blob calls this function first, so no ranges are added meanwhile.
         let mutex = lock(&self.0.locks.proving).entry(hash).or_default().clone();
         let _lock = lock(&mutex);
         let _guard = self.guard(hash);
-        let Some((
-            known,
-            Held {
-                bytes,
-                ranges,
-                doubtful,
-            },
-        )) = doubted()
-        else {
+        // Another thread may have proven the ranges while this thread waited for the lock.
+        let Some((known, held)) = self.doubted(hash) else {
             return Ok(());
         };
+        let Held {
+            bytes,
+            ranges,
+            doubtful,
+        } = held;
+
         let proven =
             Reading::new(self, Part { hash, bytes }, doubtful, false).proven(self)? | ranges;
         let mark = self.temp();
@@ -526,6 +522,7 @@ impl Store {
         }
         .write(&mark, boot_id())?;
         File::open(mark.path())?.sync_all()?;
+
         let table = self.table();
         self.check_open()?;
         let is_same = table
@@ -543,6 +540,16 @@ impl Store {
             });
         }
         Ok(())
+    }
+
+    /// Returns the record of a blob and its present value, if the blob has doubtful ranges.
+    fn doubted(&self, hash: BlobHash) -> Option<(Arc<watch::Sender<Held>>, Held)> {
+        let known = self.table().blobs.get(&hash).cloned()?;
+        let held = known.borrow().clone();
+        if held.doubtful.is_empty() {
+            return None;
+        }
+        Some((known, held))
     }
 }
 

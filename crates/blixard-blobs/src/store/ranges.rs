@@ -43,9 +43,9 @@ pub(super) fn boot_id() -> [u8; ID_BYTES] {
             .chars()
             .filter_map(|digit| digit.to_digit(16)?.try_into().ok())
             .collect();
-        id.iter_mut()
-            .zip(digits.chunks_exact(2))
-            .for_each(|(byte, pair)| *byte = pair[0] << 4 | pair[1]);
+        for (byte, pair) in id.iter_mut().zip(digits.chunks_exact(2)) {
+            *byte = pair[0] << 4 | pair[1];
+        }
         if digits.len() != 2 * ID_BYTES {
             // Without random bytes, all such processes share the same id.
             let _ = getrandom::fill(&mut id);

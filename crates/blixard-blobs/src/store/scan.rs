@@ -32,12 +32,14 @@ pub(super) fn scan(data: &Path) -> io::Result<Blobs> {
             }
         }
     }
+
     let mut blobs = Blobs::new();
     for (hash, kinds) in files {
         let path = |kind: &str| data.join(format!("{hash}.{kind}"));
-        let held = match kinds.contains("data") {
-            true => held_in(&path("data"), &path("ranges"), boot)?,
-            false => None,
+        let held = if kinds.contains("data") {
+            held_in(&path("data"), &path("ranges"), boot)?
+        } else {
+            None
         };
         match held {
             Some(held) => drop(blobs.insert(hash, Arc::new(watch::Sender::new(held)))),
@@ -59,16 +61,16 @@ fn held_in(content: &Path, ranges: &Path, boot: [u8; 16]) -> io::Result<Option<H
     let Some((written_in, Verified { bytes, ranges })) = Verified::read(ranges)? else {
         return Ok(None);
     };
-    Ok(Some(match written_in == boot {
-        true => Held {
-            bytes,
-            ranges,
-            doubtful: ChunkRanges::empty(),
-        },
-        false => Held {
-            bytes,
-            ranges: ChunkRanges::empty(),
-            doubtful: ranges,
-        },
+
+    // The host may have crashed before ranges of an earlier boot reached the disk.
+    let (ranges, doubtful) = if written_in == boot {
+        (ranges, ChunkRanges::empty())
+    } else {
+        (ChunkRanges::empty(), ranges)
+    };
+    Ok(Some(Held {
+        bytes,
+        ranges,
+        doubtful,
     }))
 }

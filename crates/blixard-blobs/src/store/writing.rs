@@ -85,17 +85,16 @@ impl Store {
         let mut gone = Vec::new();
         let mut table = self.table();
         self.check_open()?;
-        let new = || {
-            Arc::new(watch::Sender::new(Held {
-                bytes: blob.bytes,
-                ..Held::default()
-            }))
-        };
-        let mut held = table.blobs.entry(blob.hash).or_insert_with(new).clone();
+        let mut held = table
+            .blobs
+            .entry(blob.hash)
+            .or_insert_with(|| Self::new_record(blob))
+            .clone();
         let known = held.borrow().clone();
         if known.is_whole() {
             return Ok(None);
         }
+
         let ranges = self.ranges_path(blob.hash);
         if known.bytes != blob.bytes || !ranges.exists() {
             // The map and this function have one reference each. Any other belongs to a writer, which would continue
@@ -115,7 +114,7 @@ impl Store {
             fs::rename(mark.path(), &ranges)?;
             mark.forget();
             if known.bytes != blob.bytes {
-                held = new();
+                held = Self::new_record(blob);
                 table.blobs.insert(blob.hash, held.clone());
             } else {
                 held.send_replace(Held {
@@ -124,20 +123,14 @@ impl Store {
                 });
             }
         }
+
         let ranges = OpenOptions::new().append(true).open(ranges)?;
         truncate_incomplete(&ranges)?;
-        let open = |path| {
-            OpenOptions::new()
-                .create(true)
-                .truncate(false)
-                .write(true)
-                .open(path)
-        };
         Ok(Some(Files {
             held,
             layout: BaoTree::new(blob.bytes, GROUP),
-            tree: open(self.tree_path(blob.hash))?,
-            content: open(self.data_path(blob.hash))?,
+            tree: open_for_writing(&self.tree_path(blob.hash))?,
+            content: open_for_writing(&self.data_path(blob.hash))?,
             ranges,
             lingering_bytes: 0,
         }))
@@ -189,16 +182,21 @@ impl Files {
     }
 }
 
+/// Opens a file without truncating it, or creates it.
+fn open_for_writing(path: &std::path::Path) -> io::Result<File> {
+    OpenOptions::new()
+        .create(true)
+        .truncate(false)
+        .write(true)
+        .open(path)
+}
+
 /// Writes each piece to its offset, and adjacent pieces with one call. Each call costs the file system work that does
 /// not depend on the length.
 fn write_all_at(file: &File, mut pieces: Vec<(u64, &[u8])>) -> io::Result<()> {
     pieces.sort_unstable_by_key(|(at, _)| *at);
-    let is_next =
-        |(at, piece): &(u64, &[u8]), (next, _): &(u64, &[u8])| at + piece.len() as u64 == *next;
-    for run in pieces
-        .chunk_by(is_next)
-        .flat_map(|run| run.chunks(SLICES_MAX))
-    {
+    let runs = pieces.chunk_by(|(at, piece), (next, _)| at + piece.len() as u64 == *next);
+    for run in runs.flat_map(|run| run.chunks(SLICES_MAX)) {
         let mut at = run[0].0;
         let mut slices: Vec<_> = run.iter().map(|(_, piece)| IoSlice::new(piece)).collect();
         let mut left = slices.as_mut_slice();
@@ -234,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_are_written_at_their_offsets_in_any_order() {
+    fn pieces_are_written_at_their_offsets_in_any_assignment() {
         // More adjacent pieces than one call takes, a gap, and a few pieces behind it.
         let offsets = (0..SLICES_MAX as u64 * 2 + 5).chain(3000..3003);
         let mut bytes: Vec<_> = offsets

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use super::*;
 use crate::Rates;
 use crate::plan::{Blob, Next, Tier};
-use crate::workers::Job;
+use crate::workers::SharedFetch;
 
 const KIB: u64 = 1 << 10;
 const MIB: u64 = 1 << 20;
@@ -111,37 +111,37 @@ async fn a_read_of_present_content_pauses_the_rest_of_the_fetch() {
     let node = TestNode::start().await;
     let content = random(62, 1 << 20);
     let disk = node.import_disk(&content).await.disk().unwrap().part;
-    let job = || {
+    let new_fetch = || {
         let missing = Blob {
             hash: disk.hash,
             bytes: disk.bytes,
             present: ChunkRanges::empty(),
         };
-        let job = Job::new(
+        let fetch = SharedFetch::new(
             node.images.clone(),
             &[missing],
             None,
             watch::Sender::default(),
         );
         let source = EndpointId([1; 32]);
-        job.plan().join(source, true, Tier::Near);
-        job.plan().learn(source, disk.hash, &ChunkRanges::all());
-        (job, source)
+        fetch.plan().join(source, true, Tier::Near);
+        fetch.plan().learn(source, disk.hash, &ChunkRanges::all());
+        (fetch, source)
     };
     let arriving = node.images.open_partial(disk);
     eventually("the disk is known to be present", async || {
         arriving.has(&(0..disk.bytes))
     })
     .await;
-    let (undisturbed, source) = job();
+    let (undisturbed, source) = new_fetch();
     assert!(matches!(undisturbed.next(source), Next::Fetch(_)));
-    let (held, source) = job();
+    let (held, source) = new_fetch();
     arriving
         .read(0..4096, Duration::from_secs(60))
         .await
         .unwrap();
     assert_eq!(held.next(source), Next::Wait);
     // The read does not affect a fetch that begins later.
-    let (later, source) = job();
+    let (later, source) = new_fetch();
     assert!(matches!(later.next(source), Next::Fetch(_)));
 }

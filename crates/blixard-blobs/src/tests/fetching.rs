@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::*;
 use crate::Rates;
 use crate::holders::{SourceFailure, SourceFault};
-use crate::workers::Job;
+use crate::workers::SharedFetch;
 
 const MIB: usize = 1 << 20;
 
@@ -285,13 +285,13 @@ async fn a_fetch_without_a_working_source_reports_the_reasons() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_source_that_fails_after_the_end_of_the_fetch_is_ignored() {
     let node = TestNode::start().await;
-    let job = Arc::new(Job::new(
+    let fetch = Arc::new(SharedFetch::new(
         node.images.clone(),
         &[],
         None,
         watch::Sender::default(),
     ));
-    let served = job.serve(whole(SecretKey::generate().id()));
+    let served = fetch.serve(whole(SecretKey::generate().id()));
     tokio::time::timeout(SOON, served).await.unwrap().unwrap();
 }
 

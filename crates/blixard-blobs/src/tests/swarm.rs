@@ -13,7 +13,7 @@ use super::*;
 use crate::Direction;
 use crate::holders::Source;
 use crate::plan::{Blob, Next};
-use crate::workers::Job;
+use crate::workers::SharedFetch;
 
 const MIB: usize = 1 << 20;
 
@@ -231,14 +231,14 @@ async fn content_received_before_a_reassignment_counts() {
         bytes: part.bytes,
         present: ChunkRanges::empty(),
     };
-    let job = Arc::new(Job::new(
+    let fetch = Arc::new(SharedFetch::new(
         target.images.clone(),
         &[blob],
         None,
         progress.clone(),
     ));
     let holder = whole(source.id());
-    job.expect(holder);
+    fetch.expect(holder);
     let connection = target
         .transport
         .connect(source.id(), Protocol::Blobs)
@@ -246,30 +246,34 @@ async fn content_received_before_a_reassignment_counts() {
         .unwrap();
     let source = Source::new(holder, connection);
     let held = in_time(source.query_ranges(part.hash)).await;
-    assert!(job.plan().learn(holder.endpoint, part.hash, &held.unwrap()));
-    let Next::Fetch(order) = job.plan().take(holder.endpoint, 0) else {
-        panic!("expected an order")
+    assert!(
+        fetch
+            .plan()
+            .learn(holder.endpoint, part.hash, &held.unwrap())
+    );
+    let Next::Fetch(assignment) = fetch.plan().take(holder.endpoint, 0) else {
+        panic!("expected an assignment")
     };
-    let number = order.number;
-    let order_bytes = order.bytes();
+    let number = assignment.number;
+    let assignment_bytes = assignment.bytes();
     let mut seen = progress.subscribe();
     let (ended, ()) = tokio::join!(
-        in_time(job.fetch_order(&source, order)),
+        in_time(fetch.carry_out(&source, assignment)),
         in_time(async {
             seen.wait_for(|progress| progress.bytes_received > 0)
                 .await
                 .unwrap();
-            job.reassigned()[&number].notify_one();
+            fetch.reassigned()[&number].notify_one();
         })
     );
-    assert!(ended.is_ok(), "a reassigned order counts as a failure");
+    assert!(ended.is_ok(), "a reassigned assignment counts as a failure");
     let Progress {
         bytes_done,
         bytes_received,
         ..
     } = *progress.borrow();
     assert!(
-        (1..order_bytes).contains(&bytes_done) && bytes_received >= bytes_done,
+        (1..assignment_bytes).contains(&bytes_done) && bytes_received >= bytes_done,
         "{bytes_done} of {bytes_received}"
     );
     let moved = target.images.limits().moved_bytes(Direction::Down).read();

@@ -101,13 +101,14 @@ impl Documents {
     pub(super) async fn redated_entries_of(&self, space: &Space) -> anyhow::Result<Vec<Entry>> {
         let now = clock::now();
         if let Some(left) = self.read_backup(space)? {
-            let is_sound = |entry: &SignedEntry| !is_ahead(entry.timestamp(), now);
+            let has_entry_ahead = left.iter().any(|entry| is_ahead(entry.timestamp(), now));
             // A clock that is behind makes entries seem to be dated ahead, and the store would refuse them.
-            if self.has_right_clock() || left.iter().all(is_sound) {
+            if self.has_right_clock() || !has_entry_ahead {
                 let _lock = self.inner.writing.lock().await;
                 self.restore_entries(space, left, now, false).await?;
             }
         }
+
         let entries = self.entries_of(space).await?;
         if !self.has_right_clock() || !entries.iter().any(|entry| is_ahead(entry.stamp_us, now)) {
             return Ok(entries);
@@ -125,12 +126,15 @@ impl Documents {
         let all = self.signed_entries(space).await?;
         // If the host fails during the next steps, the entries are restored from this file.
         write_private(&self.backup_path(space), &postcard::to_stdvec(&all)?)?;
+
         // The store never replaces an entry with an older one. So the document is dropped and opened again without
         // entries.
         self.inner.store.close(space.id).await?;
         self.inner.store.drop_replica(space.id).await?;
-        let is_ahead = |stamp_us| is_ahead(stamp_us, now);
-        self.inner.deletions.lock().forget(space.id, is_ahead);
+        self.inner
+            .deletions
+            .lock()
+            .forget(space.id, |stamp_us| is_ahead(stamp_us, now));
         self.open_space(space).await?;
         self.restore_entries(space, all, now, true).await?;
         tracing::warn!(
@@ -174,22 +178,29 @@ impl Documents {
             self.insert(space, entry, own, ContentStatus::Complete)
                 .await?;
         }
+
         for entry in &ahead {
-            let Some(entry) =
-                Entry::read(entry).filter(|entry| entry.author == own && space.secret.is_some())
-            else {
+            let Some(entry) = Entry::read(entry) else {
                 continue;
             };
+            if entry.author != own || space.secret.is_none() {
+                continue;
+            }
             let before = self.written(space, &entry.key).await?;
             if before
                 .as_ref()
                 .is_none_or(|before| has_latest && before.author == own)
             {
-                let value = (!entry.is_deleted()).then_some((entry.hash, entry.bytes));
+                let value = if entry.is_deleted() {
+                    None
+                } else {
+                    Some((entry.hash, entry.bytes))
+                };
                 self.write(space, &entry.key, before.as_ref(), value)
                     .await?;
             }
         }
+
         self.inner.store.flush_store().await?;
         let path = self.backup_path(space);
         std::fs::remove_file(&path).with_context(|| format!("remove {}", path.display()))

@@ -295,9 +295,10 @@ impl Documents {
                 Err(error) => reasons.push(format!("{error:#}")),
             }
         }
-        match is_refused {
-            true => Err(DocumentError::Refused),
-            false => Err(DocumentError::Unreached(reasons.join("; "))),
+        if is_refused {
+            Err(DocumentError::Refused)
+        } else {
+            Err(DocumentError::Unreached(reasons.join("; ")))
         }
     }
 
@@ -323,7 +324,7 @@ impl Documents {
             let ask = Ask::Compare {
                 sums: own.clone(),
                 skip,
-                seen: seen.filter(|_| skip == 0),
+                seen: if skip == 0 { seen } else { None },
             };
             let answer = exchange(connection, link.ticket.secret, ask, &[]).await?;
             began = Instant::now();
@@ -392,13 +393,14 @@ impl Documents {
             if has_newer || !differs || !current.contains(&(read.author, read.key.to_string())) {
                 continue;
             }
-            let value = match read.is_deleted() {
-                true => Vec::new(),
+
+            let value = if read.is_deleted() {
+                Vec::new()
+            } else if let Some(value) = self.inner.values.get(read.hash).await {
+                value
+            } else {
                 // A value that is still being fetched is sent after a later comparison.
-                false => match self.inner.values.get(read.hash).await {
-                    Some(value) => value,
-                    None => continue,
-                },
+                continue;
             };
             let ask = Ask::Give {
                 entry: Box::new(entry),
@@ -536,9 +538,13 @@ pub(super) async fn exchange(
     let Err(error) = answered else {
         return answered;
     };
+
     // The reason for closing a connection arrives a little after the end of its streams.
     let _ = timeout(REASON_TIMEOUT, connection.closed()).await;
-    Err(refusal(connection).map_or(error, |reason| anyhow::anyhow!(reason)))
+    match refusal(connection) {
+        Some(reason) => Err(anyhow::anyhow!(reason)),
+        None => Err(error),
+    }
 }
 
 #[cfg(test)]

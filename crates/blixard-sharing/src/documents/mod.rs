@@ -360,8 +360,9 @@ impl Documents {
             open.own.insert(DocumentName::config(), config);
         });
         // Members that were known before the secret have not been asked for these documents.
-        ids.into_iter()
-            .for_each(|id| self.record_change(id, ChangeOrigin::Here));
+        for id in ids {
+            self.record_change(id, ChangeOrigin::Here);
+        }
         Ok(())
     }
 

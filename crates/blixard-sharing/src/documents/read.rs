@@ -49,20 +49,21 @@ impl Documents {
         let own = own.into_iter().map(|(name, space)| (name, space, false));
         let joined = joined.into_iter().map(|(name, space)| (name, space, true));
         for (name, space, is_joined) in own.chain(joined) {
-            let entries =
-                latest(self.entries_of(&space).await?).filter(|entry| !entry.is_deleted());
-            let (keys, bytes) = entries.fold((0, 0), |(keys, bytes), entry| {
-                (keys + 1, bytes + entry.bytes)
-            });
-            let origin = is_joined.then(|| {
-                (
-                    space.secret.is_some(),
-                    self.contact(&name).unwrap_or_default(),
-                )
-            });
-            let is_catalog = match is_joined {
-                true => self.secret_of(&name).is_some(),
-                false => name == DocumentName::catalog(),
+            let mut keys = 0;
+            let mut bytes = 0;
+            for entry in latest(self.entries_of(&space).await?) {
+                if !entry.is_deleted() {
+                    keys += 1;
+                    bytes += entry.bytes;
+                }
+            }
+
+            let (origin, is_catalog) = if is_joined {
+                let contact = self.contact(&name).unwrap_or_default();
+                let origin = (space.secret.is_some(), contact);
+                (Some(origin), self.secret_of(&name).is_some())
+            } else {
+                (None, name == DocumentName::catalog())
             };
             listed.push(Listed {
                 name,

@@ -311,7 +311,10 @@ impl Documents {
             .shares
             .iter()
             .find(|(_, share)| share.secret_hash == hash)?;
-        (!share.is_expired(clock::now())).then(|| (*id, share.clone()))
+        if share.is_expired(clock::now()) {
+            return None;
+        }
+        Some((*id, share.clone()))
     }
 
     /// Checks whether a secret gives access to the images that this cluster publishes.
@@ -385,10 +388,11 @@ impl Documents {
             let key = entry.key.as_str();
             if let Some(id) = key.strip_prefix(SHARES) {
                 // A share that cannot be read gives no access.
-                let share = value.as_deref().and_then(record);
-                sharing_state
-                    .shares
-                    .extend(id.parse::<ShareId>().ok().zip(share));
+                if let Some(share) = value.as_deref().and_then(record)
+                    && let Ok(id) = id.parse::<ShareId>()
+                {
+                    sharing_state.shares.insert(id, share);
+                }
             } else if let Some(text) = key.strip_prefix(JOINED) {
                 let name = text.parse::<DocumentName>().ok();
                 let joined = value.as_deref().and_then(record::<Joined>);
@@ -396,12 +400,14 @@ impl Documents {
                 // When a ticket is renewed, its entry arrives before its record. Until then the previous ticket stays
                 // in use.
                 let ticket = ticket.or_else(|| known.get(name.as_ref()?).cloned());
-                match name.zip(ticket) {
-                    Some((name, ticket)) => drop(sharing_state.joined.insert(name, ticket)),
-                    None => drop(sharing_state.unread.insert(text.to_owned())),
+                if let (Some(name), Some(ticket)) = (name, ticket) {
+                    sharing_state.joined.insert(name, ticket);
+                } else {
+                    sharing_state.unread.insert(text.to_owned());
                 }
             }
         }
+
         self.open_joined(&sharing_state).await?;
         self.inner.sharing_state.send_if_modified(|known| {
             let is_new = *known != sharing_state;
@@ -416,10 +422,10 @@ impl Documents {
         let before = self.inner.open.borrow().joined.clone();
         for (name, ticket) in &sharing_state.joined {
             let space = ticket.space();
-            let is_known = |known: &Space| {
-                known.id == space.id && known.secret.is_some() == space.secret.is_some()
-            };
-            if before.get(name).is_some_and(is_known) {
+            if let Some(known) = before.get(name)
+                && known.id == space.id
+                && known.secret.is_some() == space.secret.is_some()
+            {
                 continue;
             }
             // The document may be open already, under another name or with a ticket for other rights.
@@ -432,6 +438,7 @@ impl Documents {
                 .send_modify(|open| drop(open.joined.insert(name.clone(), space)));
             self.record_change(id, ChangeOrigin::Here);
         }
+
         for (name, space) in before {
             if !sharing_state.joined.contains_key(&name) {
                 self.inner

@@ -61,11 +61,10 @@ pub(crate) fn stored_key(key: &str) -> Vec<u8> {
 /// Decodes a key of the store. Returns `None` when it is not valid, since another member wrote it.
 pub(crate) fn read_stored_key(stored: &[u8]) -> Option<DocumentKey> {
     let (end, key) = stored.split_last()?;
-    std::str::from_utf8(key)
-        .ok()
-        .filter(|_| *end == KEY_END)?
-        .parse()
-        .ok()
+    if *end != KEY_END {
+        return None;
+    }
+    std::str::from_utf8(key).ok()?.parse().ok()
 }
 
 /// Last entry of one author under a key.
@@ -95,7 +94,10 @@ impl Entry {
             stamp_us: entry.timestamp(),
         };
         let is_empty = entry.content_hash() == Hash::EMPTY;
-        (read.bytes <= VALUE_BYTES_MAX && is_empty == read.is_deleted()).then_some(read)
+        if read.bytes > VALUE_BYTES_MAX || is_empty != read.is_deleted() {
+            return None;
+        }
+        Some(read)
     }
 
     /// Returns true when the entry is a deletion.
@@ -119,10 +121,14 @@ impl Entry {
 /// be so far ahead that other members refuse the entry.
 pub(super) fn next_stamp(now: UnixMs, before: Option<&Entry>, ahead_us_max: u64) -> Option<u64> {
     let now_us = now.0.saturating_mul(US_IN_MS);
-    let stamp = before.map_or(now_us, |before| {
-        now_us.max(before.stamp_us.saturating_add(1))
-    });
-    (stamp <= now_us.saturating_add(ahead_us_max)).then_some(stamp)
+    let stamp = match before {
+        Some(before) => now_us.max(before.stamp_us.saturating_add(1)),
+        None => now_us,
+    };
+    if stamp > now_us.saturating_add(ahead_us_max) {
+        return None;
+    }
+    Some(stamp)
 }
 
 /// Groups entries by key, sorted by key. The current entry of each key comes first in its group.

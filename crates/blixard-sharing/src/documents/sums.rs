@@ -37,9 +37,9 @@ pub(super) fn sums(entries: &[SignedEntry]) -> Sums {
 
 /// Compares the checksum of one bucket at two nodes. A list that is too short for the bucket equals nothing.
 pub(super) fn is_equal(bucket: usize, one: &Sums, other: &Sums) -> bool {
-    let of = |sums: &Sums| sums.chunks_exact(SUM_BYTES).nth(bucket).map(<[u8]>::to_vec);
-    let sum = of(one);
-    sum.is_some() && sum == of(other)
+    let one = one.chunks_exact(SUM_BYTES).nth(bucket);
+    let other = other.chunks_exact(SUM_BYTES).nth(bucket);
+    one.is_some() && one == other
 }
 
 /// Returns one hash over all checksums.

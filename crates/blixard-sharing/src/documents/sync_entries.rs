@@ -226,9 +226,9 @@ impl Documents {
         let mut left = due.clone();
         let index = self.index();
         // The index comes first: from it, the member learns of documents that it does not know yet.
-        let mut order: Vec<NamespaceId> = due.into_iter().collect();
-        order.sort_by_key(|space| Some(*space) != index);
-        for space in order {
+        let mut spaces: Vec<NamespaceId> = due.into_iter().collect();
+        spaces.sort_by_key(|space| Some(*space) != index);
+        for space in spaces {
             let compared = self.compare_one(peer, space).await;
             self.inner
                 .metrics
@@ -327,14 +327,14 @@ pub(super) fn is_normal_end(error: &anyhow::Error) -> bool {
 fn apply_pending(pending: PendingChanges, sync_peers: &mut BTreeMap<EndpointId, SyncPeer>) {
     for peer in pending.reachable {
         // A member that failed for another reason keeps its backoff: being reachable does not fix that.
-        if let Some(sync_peer) = sync_peers
-            .get_mut(&peer)
-            .filter(|sync_peer| sync_peer.is_unreached)
+        if let Some(sync_peer) = sync_peers.get_mut(&peer)
+            && sync_peer.is_unreached
         {
             sync_peer.failures = 0;
             sync_peer.not_before = Instant::now();
         }
     }
+
     for (space, change_origin) in pending.changed {
         let targets = match change_origin {
             ChangeOrigin::Here => {

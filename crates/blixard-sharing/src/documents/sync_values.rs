@@ -134,9 +134,9 @@ impl Documents {
         if !arrived.is_empty() {
             {
                 let mut change_counts = self.inner.change_counts.lock();
-                arrived
-                    .into_iter()
-                    .for_each(|space| *change_counts.entry(space).or_default() += 1);
+                for space in arrived {
+                    *change_counts.entry(space).or_default() += 1;
+                }
             }
             // Wakes the watchers, which can read the values now.
             self.inner.changes.send_modify(|changes| *changes += 1);
@@ -182,6 +182,7 @@ impl Documents {
         if open.index.is_none() {
             return Ok(Vec::new());
         }
+
         let is_whole = self.has_all_open(&open).await?;
         let files = self.inner.values.all();
         let is_present = |hash: &BlobHash| files.get(hash) == Some(&true);
@@ -210,6 +211,7 @@ impl Documents {
                 }
             }
         }
+
         let lacking = named.iter().filter(|hash| !is_present(hash)).count();
         self.inner
             .metrics
@@ -233,11 +235,6 @@ impl Documents {
         };
         let mut listed =
             latest(self.redated_entries_of(index).await?).filter(|entry| !entry.is_deleted());
-        let is_open = |entry: Entry| {
-            open.own
-                .keys()
-                .any(|name| name.as_str() == entry.key.as_str())
-        };
         let sharing_state = self.inner.sharing_state.borrow();
         let has_joined = sharing_state.unread.is_empty()
             && sharing_state
@@ -245,7 +242,11 @@ impl Documents {
                 .keys()
                 .all(|name| open.joined.contains_key(name));
         let has_backup = open.all().any(|space| self.backup_path(space).exists());
-        Ok(listed.all(is_open) && sharing_state.is_read && has_joined && !has_backup)
+        let has_own = listed.all(|entry| {
+            let mut names = open.own.keys();
+            names.any(|name| name.as_str() == entry.key.as_str())
+        });
+        Ok(has_own && sharing_state.is_read && has_joined && !has_backup)
     }
 
     /// Fetches the value of an entry from its author, from another member, or from the cluster that shares the
@@ -255,9 +256,10 @@ impl Documents {
         if self.inner.values.get(entry.hash).await.is_some() {
             return true;
         }
+
         let members = self.inner.document_peers.borrow().members.clone();
-        let is_author = |peer: &EndpointId| *peer == entry.author;
-        let (author, others): (Vec<_>, Vec<_>) = members.into_iter().partition(is_author);
+        let (author, others): (Vec<_>, Vec<_>) =
+            members.into_iter().partition(|peer| *peer == entry.author);
         let others_max = others.len();
         for peer in author.into_iter().chain(choose_random(others, others_max)) {
             let value = match self.fetch_from(peer, entry.hash).await {

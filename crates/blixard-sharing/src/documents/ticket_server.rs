@@ -249,20 +249,22 @@ impl Documents {
             return Err(Refused::ReadOnly);
         }
         let read = verify_entry(space, &entry).ok_or(Refused::Unsound)?;
+
         // Entries of one ticket are stored one after the other. So a ticket uses the memory of one value at most, and
         // cannot flood the cluster.
-        let turn = self
+        let ticket_lock = self
             .inner
             .ticket_locks
             .lock()
             .entry(id)
             .or_default()
             .clone();
-        let mut last = turn.lock_owned().await;
+        let mut last = ticket_lock.lock_owned().await;
         if let Some(last) = *last {
             tokio::time::sleep_until(last + ENTRY_EVERY).await;
         }
         *last = Some(Instant::now());
+
         let failed = |error: anyhow::Error| {
             tracing::warn!(
                 error = format!("{error:#}"),
@@ -279,6 +281,7 @@ impl Documents {
         if !has_room(self.size(space.id), added) {
             return Err(Refused::Full);
         }
+
         let mut value = None;
         if !read.is_deleted() {
             let bytes_max = usize::try_from(read.bytes).unwrap_or(usize::MAX);
@@ -293,6 +296,7 @@ impl Documents {
             }
             value = Some(received);
         }
+
         let is_sound = self
             .store_entry(last, peer, space, entry, value, added)
             .await
@@ -354,7 +358,10 @@ fn has_room(mut size: DocumentSize, added: DocumentSize) -> bool {
 /// Decodes an entry if it is valid: it belongs to this document, and is signed with the keys of the document and of its
 /// author.
 pub(super) fn verify_entry(space: &Space, entry: &SignedEntry) -> Option<Entry> {
-    let read = Entry::read(entry).filter(|_| entry.entry().namespace() == space.id)?;
+    let read = Entry::read(entry)?;
+    if entry.entry().namespace() != space.id {
+        return None;
+    }
     let document = space.id.into_public_key().ok()?;
     let author = entry.author_bytes().into_public_key().ok()?;
     entry

@@ -30,26 +30,28 @@ pub(super) struct Values {
 impl Values {
     /// Opens a folder of values, or creates it, and removes files that a crash left incomplete. Blocks.
     pub(super) fn open(dir: &Path) -> anyhow::Result<Self> {
-        let open = || -> io::Result<BTreeMap<BlobHash, bool>> {
-            fs::create_dir_all(dir)?;
-            let mut present = BTreeMap::new();
-            for file in fs::read_dir(dir)? {
-                let file = file?;
-                match file.file_name().to_str().and_then(|name| name.parse().ok()) {
-                    Some(hash) => {
-                        present.insert(hash, true);
-                    }
-                    None => fs::remove_file(file.path())?,
-                }
-            }
-            Ok(present)
-        };
-        let present =
-            open().with_context(|| format!("open the values of documents in {}", dir.display()))?;
+        let present = Self::list_and_clean(dir)
+            .with_context(|| format!("open the values of documents in {}", dir.display()))?;
         Ok(Self {
             dir: dir.into(),
             present: Arc::new(Mutex::new(present)),
         })
+    }
+
+    /// Lists the values in a folder, and removes each file whose name is not a hash.
+    fn list_and_clean(dir: &Path) -> io::Result<BTreeMap<BlobHash, bool>> {
+        fs::create_dir_all(dir)?;
+        let mut present = BTreeMap::new();
+        for file in fs::read_dir(dir)? {
+            let file = file?;
+            match file.file_name().to_str().and_then(|name| name.parse().ok()) {
+                Some(hash) => {
+                    present.insert(hash, true);
+                }
+                None => fs::remove_file(file.path())?,
+            }
+        }
+        Ok(present)
     }
 
     fn present(&self) -> MutexGuard<'_, BTreeMap<BlobHash, bool>> {

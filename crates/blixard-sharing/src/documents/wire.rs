@@ -129,7 +129,10 @@ impl Request {
             Ask::Value { .. } => true,
             Ask::Give { entry } => is_whole(entry),
         };
-        (rest.is_empty() && is_sound).then_some(request)
+        if !rest.is_empty() || !is_sound {
+            return None;
+        }
+        Some(request)
     }
 
     /// Encodes the head of the request.
@@ -146,7 +149,10 @@ impl DocumentResponse {
             Self::Entries { sums, entries, .. } => is_all(sums) && entries.iter().all(is_whole),
             Self::Value(_) | Self::Given(_) => true,
         };
-        (rest.is_empty() && is_sound).then_some(answer)
+        if !rest.is_empty() || !is_sound {
+            return None;
+        }
+        Some(answer)
     }
 
     /// Encodes the answer.

@@ -203,36 +203,35 @@ impl Listing {
         if !root.path.is_empty() || matches!(root.kind, Kind::Link(_)) {
             return Err(ListingError::NoRoot);
         }
+
         let mut folders: HashSet<&[u8]> = HashSet::new();
         if root.kind == Kind::Folder {
             folders.insert(b"");
         }
         let mut before: Option<&Entry> = None;
         for entry in inner {
-            let path = || shown(&entry.path);
-            if entry.path.len() > PATH_BYTES_MAX || !parts(&entry.path).all(is_name) {
-                return Err(ListingError::Path(path()));
+            let path = &entry.path;
+            if path.len() > PATH_BYTES_MAX || !parts(path).all(is_name) {
+                return Err(ListingError::Path(shown(path)));
             }
-            if before.is_some_and(|before| parts(&before.path).ge(parts(&entry.path))) {
-                return Err(ListingError::Order(path()));
+            if before.is_some_and(|before| parts(&before.path).ge(parts(path))) {
+                return Err(ListingError::Order(shown(path)));
             }
             before = Some(entry);
-            let parent = entry
-                .path
-                .iter()
-                .rposition(|byte| *byte == b'/')
-                .map_or(&b""[..], |at| &entry.path[..at]);
-            if !folders.contains(parent) {
-                return Err(ListingError::NoFolder(path()));
+
+            let parent_bytes = path.iter().rposition(|byte| *byte == b'/').unwrap_or(0);
+            if !folders.contains(&path[..parent_bytes]) {
+                return Err(ListingError::NoFolder(shown(path)));
             }
             match &entry.kind {
                 Kind::Folder => drop(folders.insert(&entry.path)),
                 Kind::File(_) => {}
                 Kind::Link(target) if stays_inside(&entry.path, target) && !target.contains(&0) => {
                 }
-                Kind::Link(target) => return Err(ListingError::Link(path(), shown(target))),
+                Kind::Link(target) => return Err(ListingError::Link(shown(path), shown(target))),
             }
         }
+
         if let Some(entry) = self
             .entries
             .iter()
@@ -240,6 +239,7 @@ impl Listing {
         {
             return Err(ListingError::Mode(shown(&entry.path)));
         }
+
         let bytes = self
             .entries
             .iter()
@@ -248,11 +248,8 @@ impl Listing {
                 Kind::Folder | Kind::Link(_) => Some(sum),
             });
         // Empty content has no blob.
-        let is_named = self.content.is_some_and(|content| content.bytes > 0);
-        if bytes == Some(self.bytes())
-            && is_named == (self.bytes() > 0)
-            && is_named == self.content.is_some()
-        {
+        let has_empty_blob = self.content.is_some_and(|content| content.bytes == 0);
+        if bytes == Some(self.bytes()) && !has_empty_blob {
             Ok(())
         } else {
             Err(ListingError::Length)

@@ -160,6 +160,7 @@ impl Shares {
         if listing.bytes > LISTING_BYTES_MAX as u64 {
             return Err(ListingError::TooLong.into());
         }
+
         let pieces = self
             .inner
             .images
@@ -175,6 +176,7 @@ impl Shares {
         {
             return Err(ShareError::NoContent);
         }
+
         let share = Share {
             secret_hash,
             listing,
@@ -185,6 +187,7 @@ impl Shares {
             created_at: clock::now(),
             expires_at,
         };
+
         let blobs: Vec<_> = [Some(listing), read.content]
             .into_iter()
             .flatten()
@@ -241,24 +244,20 @@ impl Shares {
             let is_clock_set = opened.elapsed() >= CLOCK_SET_AFTER;
             // Expired shares are refused at once. Those from before the start are removed later: if the clock is ahead,
             // they will be valid again.
-            let is_due = |share: &Share| {
-                share.is_expired(now) && (is_clock_set || share.created_at >= opened_at)
-            };
             let (expired, next_at) = {
                 let shares = shares.borrow_and_update();
                 let expired: Vec<ShareId> = shares
                     .iter()
-                    .filter(|(_, share)| is_due(share))
+                    .filter(|(_, share)| share.is_expired(now))
+                    .filter(|(_, share)| is_clock_set || share.created_at >= opened_at)
                     .map(|(id, _)| *id)
                     .collect();
-                (
-                    expired,
-                    shares
-                        .values()
-                        .filter_map(|share| share.expires_at)
-                        .filter(|at| *at > now)
-                        .min(),
-                )
+                let next_at = shares
+                    .values()
+                    .filter_map(|share| share.expires_at)
+                    .filter(|at| *at > now)
+                    .min();
+                (expired, next_at)
             };
             for id in expired {
                 match self.stop(id).await {
@@ -268,7 +267,11 @@ impl Shares {
                     }
                 }
             }
-            let wait = next_at.map_or(CHECK_WAIT_MAX, |at| Duration::from_millis(at.since_ms(now)));
+
+            let wait = match next_at {
+                Some(at) => Duration::from_millis(at.since_ms(now)),
+                None => CHECK_WAIT_MAX,
+            };
             let _ =
                 tokio::time::timeout(wait.clamp(CHECK_WAIT_MIN, CHECK_WAIT_MAX), shares.changed())
                     .await;

@@ -149,17 +149,13 @@ impl Packed {
 
     /// Checks the listing before any content is sent.
     fn check(&self, root: &Path) -> Result<(), PackError> {
-        let hash = blixard_core::BlobHash([0; 32]);
-        let content = (self.bytes > 0).then_some(Part {
-            hash,
+        let mut listing = self.listing.clone();
+        // The hash of the content is not known yet, and does not matter for the check.
+        listing.content = (self.bytes > 0).then_some(Part {
+            hash: blixard_core::BlobHash([0; 32]),
             bytes: self.bytes,
         });
-        match (Listing {
-            content,
-            ..self.listing.clone()
-        })
-        .encode()
-        {
+        match listing.encode() {
             Ok(_) => Ok(()),
             Err(ListingError::Link(path, to)) => Err(PackError::Link {
                 path: root.join(path),
@@ -194,9 +190,10 @@ impl Packed {
                 loop {
                     let Some((path, mut file, left)) = open.take() else {
                         let Some((path, bytes)) = files.pop_front() else {
-                            return Ok(
-                                (!chunk.is_empty()).then(|| (Bytes::from(chunk), (files, None)))
-                            );
+                            if chunk.is_empty() {
+                                return Ok(None);
+                            }
+                            return Ok(Some((Bytes::from(chunk), (files, None))));
                         };
                         let file = tokio::fs::File::open(&path)
                             .await

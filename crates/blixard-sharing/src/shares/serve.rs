@@ -83,7 +83,10 @@ impl Shares {
         let shares = self.inner.shares_file.watch();
         let shares = shares.borrow();
         let (id, share) = shares.iter().find(|(_, share)| share.secret_hash == hash)?;
-        (!share.is_expired(clock::now())).then(|| (*id, share.clone()))
+        if share.is_expired(clock::now()) {
+            return None;
+        }
+        Some((*id, share.clone()))
     }
 
     async fn answer(

@@ -318,7 +318,10 @@ impl Staging {
         }
         let old = beside(&self.target, &format!(".{}{REPLACED}", clock::now().0));
         replace(&self.root, &self.target, &old)?;
-        Ok(Some(old).filter(|old| remove(old).is_err()))
+        match remove(&old) {
+            Ok(()) => Ok(None),
+            Err(_) => Ok(Some(old)),
+        }
     }
 
     /// Creates links, sets the lengths of files, and sets all modes. Folders come last, the innermost first.
@@ -508,28 +511,30 @@ fn remove_replaced(target: &Path) {
         return;
     };
     let begin = beside(target, ".");
-    let is_replaced = |path: &Path| {
-        let rest = path
-            .as_os_str()
-            .as_bytes()
-            .strip_prefix(begin.as_os_str().as_bytes());
-        let time = rest.and_then(|rest| rest.strip_suffix(REPLACED.as_bytes()));
-        time.is_some_and(|time| !time.is_empty() && time.iter().all(u8::is_ascii_digit))
-            && path.is_dir()
-    };
-    for path in entries
-        .flatten()
-        .map(|entry| entry.path())
-        .filter(|path| is_replaced(path))
-    {
+    for entry in entries.flatten() {
+        let path = entry.path();
+        if !is_replaced_folder(&path, &begin) {
+            continue;
+        }
         // A fetch that is replacing the target has its folder under such a name for a moment, and holds its lock.
-        let is_free = |folder: File| Flock::lock(folder, FlockArg::LockExclusiveNonblock).is_ok();
-        if File::open(&path).is_ok_and(is_free)
-            && let Err(error) = remove(&path)
-        {
+        let is_free = File::open(&path)
+            .is_ok_and(|folder| Flock::lock(folder, FlockArg::LockExclusiveNonblock).is_ok());
+        if is_free && let Err(error) = remove(&path) {
             tracing::debug!(path = %path.display(), %error, "failed to remove a folder that an earlier fetch replaced");
         }
     }
+}
+
+/// Returns true for a folder whose path is `begin`, a time in digits, and [`REPLACED`].
+fn is_replaced_folder(path: &Path, begin: &Path) -> bool {
+    let bytes = path.as_os_str().as_bytes();
+    let Some(rest) = bytes.strip_prefix(begin.as_os_str().as_bytes()) else {
+        return false;
+    };
+    let Some(time) = rest.strip_suffix(REPLACED.as_bytes()) else {
+        return false;
+    };
+    !time.is_empty() && time.iter().all(u8::is_ascii_digit) && path.is_dir()
 }
 
 /// Removes a file, or a folder with its content, regardless of the modes. Does not follow links.

@@ -36,8 +36,10 @@ pub(crate) enum SharePart {
 impl Request {
     /// Decodes a request.
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {
-        let (request, rest) = postcard::take_from_bytes(bytes).ok()?;
-        rest.is_empty().then_some(request)
+        match postcard::take_from_bytes(bytes) {
+            Ok((request, [])) => Some(request),
+            _ => None,
+        }
     }
 
     /// Encodes the request.

@@ -106,9 +106,10 @@ impl Bulk {
 /// Returns true while BBR sends slower than its estimate on purpose, to empty the queue of its own probe.
 fn empties_queue(bbr: &ControllerMetrics) -> bool {
     // It sends at 99 % of the estimate otherwise, and at 89 % then. The estimate is in bits per second.
-    bbr.pacing_rate
-        .zip(bbr.bandwidth_estimate)
-        .is_some_and(|(bytes, estimate)| bytes < estimate / 8 / 20 * 19)
+    match (bbr.pacing_rate, bbr.bandwidth_estimate) {
+        (Some(bytes), Some(estimate)) => bytes < estimate / 8 / 20 * 19,
+        _ => false,
+    }
 }
 
 /// BBR, replaced by CUBIC when the path turns out to be short.
@@ -137,8 +138,11 @@ impl AdaptiveController {
 
     /// Replaces the BBR of a quiet path that has no packets in flight. The window stays, within the limit of the queue.
     fn renew_if_quiet(&mut self, now: Instant) {
+        if self.is_near {
+            return;
+        }
         let window = self.window().max(FIRST_WINDOW_BYTES);
-        let Some(bulk) = self.bulk.as_mut().filter(|_| !self.is_near) else {
+        let Some(bulk) = &mut self.bulk else {
             return;
         };
         if now >= bulk.begun_at.max(bulk.queue.busy_at()) + QUIET {

@@ -101,11 +101,11 @@ impl Hops {
         endpoint: &Endpoint,
         route: Vec<EndpointId>,
     ) -> anyhow::Result<End> {
-        let (next, last) = route
-            .get(1)
-            .zip(route.last())
-            .context("a route without two ends")?;
+        let (Some(next), Some(last)) = (route.get(1), route.last()) else {
+            bail!("a route without two ends");
+        };
         let link = self.shared.links.get(endpoint, *next).await?;
+
         let opening = async {
             let (mut send, recv) = link.connection.open_bi().await?;
             wire::write(
@@ -125,6 +125,7 @@ impl Hops {
         let (send, frames) = timeout(OPEN_TIMEOUT, opening)
             .await
             .context("wait for the other end of a route")??;
+
         let others = route[1..].to_vec();
         let (open, going) = self.shared.open_routes.open(*last, route.clone());
         Ok(End {
@@ -185,6 +186,7 @@ impl Hops {
             others.iter().all(|member| access.is_member(member)),
             "the route contains a node that is not a member"
         );
+
         let mut frames = Frames::new(recv);
         let Some(next) = route.get(place + 1) else {
             send.write_chunk(Frame::empty().bytes().clone()).await?;
@@ -202,7 +204,8 @@ impl Hops {
                 })
                 .await;
         };
-        let _place = self
+
+        let _permit = self
             .shared
             .forward_permits
             .try_acquire()
@@ -216,6 +219,7 @@ impl Hops {
             },
         )
         .await?;
+
         let mut returning = Frames::new(back);
         let (forward_queue, going) = mpsc::channel(QUEUE_FRAMES_MAX);
         let (return_queue, coming) = mpsc::channel(QUEUE_FRAMES_MAX);

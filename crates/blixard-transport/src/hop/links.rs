@@ -50,7 +50,10 @@ impl Link {
 pub(super) fn direct_round_trip(connection: &Connection) -> Option<Duration> {
     let paths = connection.paths();
     let path = paths.iter().find(|path| path.is_selected())?;
-    (!is_forwarded(path.remote_addr())).then(|| path.rtt())
+    if is_forwarded(path.remote_addr()) {
+        return None;
+    }
+    Some(path.rtt())
 }
 
 /// State of one helper.
@@ -83,10 +86,8 @@ impl Links {
     ) -> anyhow::Result<Link> {
         let slot = self.slots.lock().entry(helper).or_default().clone();
         let mut slot = slot.lock().await;
-        if let Some(link) = slot
-            .link
-            .as_ref()
-            .filter(|link| link.connection.close_reason().is_none())
+        if let Some(link) = &slot.link
+            && link.connection.close_reason().is_none()
         {
             return Ok(link.clone());
         }
@@ -94,6 +95,7 @@ impl Links {
         if slot.not_before.is_some_and(|time| time > Instant::now()) {
             bail!("{} did not answer a moment ago", helper.short());
         }
+
         let dialling = DialGuard::begin(&self.dialling, helper);
         let dialled = timeout(DIAL_TIMEOUT, dial(endpoint, helper)).await;
         drop(dialling);

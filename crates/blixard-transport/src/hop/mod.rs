@@ -49,7 +49,7 @@ pub use wire::{Frame, ReachResponse, Request};
 // Name of release 0.2.0.
 #[doc(hidden)]
 pub use wire::ReachResponse as Answer;
-use wire::{FORWARDERS_MAX, Reached};
+use wire::FORWARDERS_MAX;
 
 /// Time without an answer after which other members are asked for a route. A successful dial takes less, except on
 /// the longest paths.
@@ -332,19 +332,18 @@ impl Hops {
     ) -> anyhow::Result<(End, u64)> {
         let further = u8::try_from(FORWARDERS_MAX - 1).expect("it is a small number");
         let found = self.find_routes(endpoint, member, &[], further).await;
-        let is_worth_it = |reached: &&Reached| {
-            let known = current.map(|(through, cost_us)| {
-                let now = found.iter().find(|other| other.through == through);
-                now.map_or(cost_us, |now| now.round_trip_us)
-            });
+        let best = found.first().context("no other member reaches the node")?;
+        if let Some((through, cost_us)) = current {
+            let current_us = match found.iter().find(|other| other.through == through) {
+                Some(measured) => measured.round_trip_us,
+                None => cost_us,
+            };
             // Ignore small gains, or connections would change their route with each fluctuation.
-            known
-                .is_none_or(|known| reached.round_trip_us.saturating_add(5_000 + known / 5) < known)
-        };
-        let best = found
-            .first()
-            .filter(is_worth_it)
-            .context("no other member reaches the node")?;
+            let is_worth_it =
+                best.round_trip_us.saturating_add(5_000 + current_us / 5) < current_us;
+            anyhow::ensure!(is_worth_it, "no other member reaches the node");
+        }
+
         let own = EndpointId(*endpoint.id().as_bytes());
         let route = [&[own][..], &best.through, &[member]].concat();
         let end = self.open(endpoint, route).await?;
@@ -368,17 +367,8 @@ impl Hops {
     ) {
         // Dropping the set ends the tasks in it.
         let mut running = JoinSet::new();
-        let run = |running: &mut JoinSet<()>, end: End| {
-            let hops = self.clone();
-            let open = end.open.clone();
-            running.spawn(async move {
-                if let Err(error) = hops.run(end).await {
-                    tracing::debug!(peer = %member.short(), error = format!("{error:#}"), "a route failed");
-                }
-            });
-            open
-        };
-        let mut open = run(&mut running, end);
+        let mut open = end.open.clone();
+        self.spawn_end(&mut running, member, end);
         loop {
             tokio::select! {
                 _ = running.join_next() => return,
@@ -393,11 +383,22 @@ impl Hops {
                 .await
             {
                 let mut next = JoinSet::new();
-                open = run(&mut next, better);
+                open = better.open.clone();
+                self.spawn_end(&mut next, member, better);
                 running = next;
                 cost_us = better_cost_us;
             }
         }
+    }
+
+    /// Runs this end of a route to a member in a task of a set.
+    fn spawn_end(&self, running: &mut JoinSet<()>, member: EndpointId, end: End) {
+        let hops = self.clone();
+        running.spawn(async move {
+            if let Err(error) = hops.run(end).await {
+                tracing::debug!(peer = %member.short(), error = format!("{error:#}"), "a route failed");
+            }
+        });
     }
 }
 
@@ -412,17 +413,13 @@ impl AddressLookup for Hops {
         // The lookup has a time limit, because iroh starts no other one while it runs, and another one might find new
         // addresses.
         let searching = timeout(SEARCH_TIMEOUT, self.clone().wait_for_route(member));
-        let item = move || {
-            let data = EndpointData::from_iter([TransportAddr::Custom(address(member))]);
-            Ok(Item::new(
-                EndpointInfo::from_parts(id, data),
-                "members",
-                None,
-            ))
-        };
         let items = stream::once(searching)
             .filter(|is_found| ready(matches!(is_found, Ok(true))))
-            .map(move |_| item());
+            .map(move |_| {
+                let data = EndpointData::from_iter([TransportAddr::Custom(address(member))]);
+                let info = EndpointInfo::from_parts(id, data);
+                Ok(Item::new(info, "members", None))
+            });
         Some(items.boxed())
     }
 }

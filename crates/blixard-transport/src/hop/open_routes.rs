@@ -36,7 +36,9 @@ pub(super) fn address(member: EndpointId) -> CustomAddr {
 
 /// Returns the member with this address.
 fn member(address: &CustomAddr) -> Option<EndpointId> {
-    (address.id() == NETWORK).then_some(())?;
+    if address.id() != NETWORK {
+        return None;
+    }
     address.data().try_into().ok().map(EndpointId)
 }
 

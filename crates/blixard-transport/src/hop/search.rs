@@ -61,9 +61,11 @@ impl Hops {
             asked: asked.iter().take(ASKED_MAX).copied().collect(),
             further,
         };
-        let asking =
-            |helper: EndpointId| async move { (helper, self.ask(endpoint, helper, request).await) };
-        let mut answers: FuturesUnordered<_> = helpers.iter().copied().map(asking).collect();
+        let mut answers: FuturesUnordered<_> = helpers
+            .iter()
+            .map(|&helper| async move { (helper, self.ask(endpoint, helper, request).await) })
+            .collect();
+
         // A helper that asks others does so in two rounds, so each further level doubles the time.
         let mut deadline = Instant::now() + ANSWER_TIMEOUT * (1 << further);
         let mut found = vec![];

@@ -101,10 +101,10 @@ impl ReachResponse {
     /// When it is invalid, or its route exceeds a limit.
     pub fn decode(bytes: &[u8]) -> anyhow::Result<Self> {
         let answer: Self = decode(bytes)?;
-        let through = answer
-            .0
-            .as_ref()
-            .map_or(&[][..], |reached| &reached.through);
+        let through: &[EndpointId] = match &answer.0 {
+            Some(reached) => &reached.through,
+            None => &[],
+        };
         ensure!(
             through.len() < FORWARDERS_MAX,
             "a route through more than {FORWARDERS_MAX} members"

@@ -88,11 +88,10 @@ pub(super) fn question() -> anyhow::Result<Vec<u8>> {
 pub(super) fn answer(node: &Neighbour, question: Option<&Question>) -> anyhow::Result<Vec<u8>> {
     let mut message = Message::response(question.map_or(0, |question| question.id), OpCode::Query);
     message.metadata.authoritative = true;
-    message.add_queries(
-        question
-            .into_iter()
-            .flat_map(|question| question.queries.iter().cloned()),
-    );
+    if let Some(question) = question {
+        message.add_queries(question.queries.iter().cloned());
+    }
+
     let ttl_s = if question.is_some() {
         UNICAST_TTL_S
     } else {
@@ -112,6 +111,7 @@ pub(super) fn answer(node: &Neighbour, question: Option<&Question>) -> anyhow::R
     let attributes = TXT::try_new(attributes.into_iter().map(String::into_bytes))
         .context("encode the attributes of a node")?;
     message.add_answer(record(&instance, RData::TXT(attributes)));
+
     let mut ports = BTreeSet::new();
     for address in &node.addresses {
         // Each port has its own host name, because the real host name belongs to the host.
@@ -134,39 +134,54 @@ pub(super) fn answer(node: &Neighbour, question: Option<&Question>) -> anyhow::R
 /// Decodes a message. None when it is not about nodes, like most messages.
 pub fn read(message: &[u8]) -> Option<Received> {
     let message = Message::from_vec(message).ok()?;
-    let service = name(SERVICE);
     if message.metadata.message_type == MessageType::Query {
-        let known = message
-            .answers
-            .iter()
-            .filter(|record| record.ttl >= TTL_S / 2);
-        let known = known.filter_map(|record| match &record.data {
-            RData::PTR(PTR(known)) => Some(known),
-            _ => None,
-        });
-        let known: Vec<&Name> = known.collect();
-        let knows = known
-            .iter()
-            .filter_map(|instance| read_key(instance, &service))
-            .collect();
-        let knows_service = known.contains(&&service);
-        let is_asked = message
-            .queries
-            .iter()
-            .any(|query| is_about_nodes(query.name()));
-        let id = message.metadata.id;
-        let queries = message.queries;
-        return is_asked.then_some(Received::Question(Question {
-            id,
-            queries,
-            knows,
-            knows_service,
-        }));
+        return read_question(message).map(Received::Question);
     }
-    let records = || message.answers.iter().chain(&message.additionals);
+    let found = read_neighbours(&message);
+    if found.is_empty() {
+        return None;
+    }
+    Some(Received::Neighbours(found))
+}
+
+/// Reads a query. None when it does not ask for nodes.
+fn read_question(message: Message) -> Option<Question> {
+    let mut queries = message.queries.iter();
+    if !queries.any(|query| is_about_nodes(query.name())) {
+        return None;
+    }
+
+    // A query lists the answers that its sender has. They count while at least half of their lifetime is left.
+    let mut known: Vec<&Name> = Vec::new();
+    for record in &message.answers {
+        if let RData::PTR(PTR(instance)) = &record.data
+            && record.ttl >= TTL_S / 2
+        {
+            known.push(instance);
+        }
+    }
+    let service = name(SERVICE);
+    let knows = known
+        .iter()
+        .filter_map(|instance| read_key(instance, &service))
+        .collect();
+    let knows_service = known.contains(&&service);
+    Some(Question {
+        id: message.metadata.id,
+        queries: message.queries,
+        knows,
+        knows_service,
+    })
+}
+
+/// Reads the nodes that a response announces with at least one reachable address.
+fn read_neighbours(message: &Message) -> Vec<Neighbour> {
+    let service = name(SERVICE);
+    let records = message.answers.iter().chain(&message.additionals);
+
     let mut hosts: BTreeMap<&Name, Vec<IpAddr>> = BTreeMap::new();
     let mut attributes = BTreeMap::new();
-    for record in records() {
+    for record in records.clone() {
         let ip = match &record.data {
             RData::A(A(ip)) => IpAddr::V4(*ip),
             RData::AAAA(AAAA(ip)) => IpAddr::V6(*ip),
@@ -176,13 +191,13 @@ pub fn read(message: &[u8]) -> Option<Received> {
             }
             _ => continue,
         };
-        hosts
-            .entry(&record.name)
-            .or_default()
-            .extend(is_reachable(ip).then_some(ip));
+        if is_reachable(ip) {
+            hosts.entry(&record.name).or_default().push(ip);
+        }
     }
+
     let mut found: BTreeMap<EndpointId, Neighbour> = BTreeMap::new();
-    for record in records() {
+    for record in records {
         let RData::SRV(place) = &record.data else {
             continue;
         };
@@ -193,26 +208,25 @@ pub fn read(message: &[u8]) -> Option<Received> {
             continue;
         };
         let (cluster_id, node_id) = *attributes;
-        let fresh = || Neighbour {
+        let neighbour = found.entry(endpoint_id).or_insert(Neighbour {
             cluster_id,
             node_id,
             endpoint_id,
             addresses: vec![],
-        };
+        });
         let ips = hosts
             .get(&place.target)
             .into_iter()
             .flatten()
             .take(ADDRESSES_MAX);
-        let addresses = &mut found.entry(endpoint_id).or_insert_with(fresh).addresses;
+        let addresses = &mut neighbour.addresses;
         addresses.extend(ips.map(|ip| SocketAddr::new(*ip, place.port)));
         addresses.truncate(ADDRESSES_MAX);
     }
-    let found: Vec<Neighbour> = found
+    found
         .into_values()
         .filter(|node| !node.addresses.is_empty())
-        .collect();
-    (!found.is_empty()).then_some(Received::Neighbours(found))
+        .collect()
 }
 
 /// Returns true for an address that another host can have and that needs no interface to be used.
@@ -240,12 +254,11 @@ fn is_host_of_node(host: &Name) -> bool {
 
 /// Reads the key at the start of a service name.
 fn read_key(instance: &Name, service: &Name) -> Option<EndpointId> {
-    key_of_label(
-        instance
-            .iter()
-            .next()
-            .filter(|_| instance.base_name() == *service)?,
-    )
+    let label = instance.iter().next()?;
+    if instance.base_name() != *service {
+        return None;
+    }
+    key_of_label(label)
 }
 
 fn key_of_label(label: &[u8]) -> Option<EndpointId> {
@@ -254,25 +267,25 @@ fn key_of_label(label: &[u8]) -> Option<EndpointId> {
         .ok()?
         .try_into()
         .ok()?;
-    iroh::EndpointId::from_bytes(&key)
-        .is_ok()
-        .then_some(EndpointId(key))
+    // Not all 32 bytes are a public key.
+    iroh::EndpointId::from_bytes(&key).ok()?;
+    Some(EndpointId(key))
 }
 
 fn read_attributes(text: &TXT) -> Option<(ClusterId, NodeId)> {
-    let attribute = |key: &str| {
-        let mut attributes = text
-            .txt_data
-            .iter()
-            .filter_map(|attribute| std::str::from_utf8(attribute).ok()?.split_once('='));
-        attributes
-            .find(|(known, _)| *known == key)
-            .map(|(_, value)| value)
-    };
     Some((
-        attribute("cluster")?.parse().ok()?,
-        attribute("node")?.parse().ok()?,
+        read_attribute(text, "cluster")?.parse().ok()?,
+        read_attribute(text, "node")?.parse().ok()?,
     ))
+}
+
+fn read_attribute<'a>(text: &'a TXT, wanted: &str) -> Option<&'a str> {
+    let (_, value) = text
+        .txt_data
+        .iter()
+        .filter_map(|attribute| std::str::from_utf8(attribute).ok()?.split_once('='))
+        .find(|(key, _)| *key == wanted)?;
+    Some(value)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ mod schedule;
 mod sockets;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -285,23 +285,19 @@ async fn listen(shared: Arc<Shared>, own_addresses: impl Fn() -> Vec<SocketAddr>
 /// Returns true for private addresses, and for those that share 24 bits (IPv6: 64) with an address of this host.
 /// Queries from elsewhere get no answer: their source may be forged, and answers are larger than queries.
 fn is_local(from: IpAddr, own: &[SocketAddr]) -> bool {
-    match from {
-        IpAddr::V4(from) => {
-            let network = |address: Ipv4Addr| address.to_bits() >> 8;
-            let is_near = |own: &SocketAddr| matches!(own.ip(), IpAddr::V4(own) if network(own) == network(from));
-            from.is_private()
-                || from.is_link_local()
-                || from.is_loopback()
-                || own.iter().any(is_near)
-        }
-        IpAddr::V6(from) => {
-            let network = |address: Ipv6Addr| address.to_bits() >> 64;
-            let is_near = |own: &SocketAddr| matches!(own.ip(), IpAddr::V6(own) if network(own) == network(from));
-            from.is_unique_local()
-                || from.is_unicast_link_local()
-                || from.is_loopback()
-                || own.iter().any(is_near)
-        }
+    let is_private = match from {
+        IpAddr::V4(from) => from.is_private() || from.is_link_local(),
+        IpAddr::V6(from) => from.is_unique_local() || from.is_unicast_link_local(),
+    };
+    is_private || from.is_loopback() || own.iter().any(|own| share_network(own.ip(), from))
+}
+
+/// Returns true if two addresses begin with the same 24 bits, or for IPv6 the same 64.
+fn share_network(one: IpAddr, other: IpAddr) -> bool {
+    match (one, other) {
+        (IpAddr::V4(one), IpAddr::V4(other)) => one.to_bits() >> 8 == other.to_bits() >> 8,
+        (IpAddr::V6(one), IpAddr::V6(other)) => one.to_bits() >> 64 == other.to_bits() >> 64,
+        _ => false,
     }
 }
 

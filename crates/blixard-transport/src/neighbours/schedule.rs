@@ -48,11 +48,14 @@ impl Schedule {
         self.answer_after(now);
     }
 
-    fn answer_after(&mut self, at: Instant) {
-        let at = self
-            .answered_at
-            .map_or(at, |answered| at.max(answered + ANSWER_EVERY));
-        self.answer_at = Some(self.answer_at.map_or(at, |planned| planned.min(at)));
+    fn answer_after(&mut self, mut at: Instant) {
+        if let Some(answered) = self.answered_at {
+            at = at.max(answered + ANSWER_EVERY);
+        }
+        if let Some(planned) = self.answer_at {
+            at = at.min(planned);
+        }
+        self.answer_at = Some(at);
     }
 
     /// Records that the answer was sent.

@@ -38,8 +38,16 @@ impl Sockets {
             .filter_map(|address| as_v4(address.ip()))
             .collect();
         let v6 = interfaces_of(own);
-        let v4 = (!v4.is_empty()).then(|| open_v4(v4)).transpose();
-        let v6 = (!v6.is_empty()).then(|| open_v6(v6)).transpose();
+        let v4 = if v4.is_empty() {
+            Ok(None)
+        } else {
+            open_v4(v4).map(Some)
+        };
+        let v6 = if v6.is_empty() {
+            Ok(None)
+        } else {
+            open_v6(v6).map(Some)
+        };
         match (v4, v6) {
             // Fail only when no family is left: a host may have addresses of a family that does not work.
             (Err(error), Ok(None) | Err(_)) | (Ok(None), Err(error)) => Err(error),

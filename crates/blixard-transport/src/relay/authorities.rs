@@ -27,17 +27,19 @@ struct LateVerifier {
 
 impl LateVerifier {
     fn verifier(&self) -> Result<Arc<dyn ServerCertVerifier>, Error> {
-        let create = || {
-            let found = rustls_native_certs::load_native_certs();
-            for error in found.errors {
-                tracing::debug!(%error, "failed to read a certificate authority of this host");
-            }
-            CaTlsConfig::embedded()
-                .with_extra_roots(found.certs)
-                .server_cert_verifier(self.provider.clone())
-                .map_err(|error| Error::General(error.to_string()))
-        };
-        self.verifier.get_or_init(create).clone()
+        self.verifier.get_or_init(|| self.load_verifier()).clone()
+    }
+
+    /// Creates a verifier that trusts the built-in authorities, and those of this host.
+    fn load_verifier(&self) -> Result<Arc<dyn ServerCertVerifier>, Error> {
+        let found = rustls_native_certs::load_native_certs();
+        for error in found.errors {
+            tracing::debug!(%error, "failed to read a certificate authority of this host");
+        }
+        CaTlsConfig::embedded()
+            .with_extra_roots(found.certs)
+            .server_cert_verifier(self.provider.clone())
+            .map_err(|error| Error::General(error.to_string()))
     }
 }
 

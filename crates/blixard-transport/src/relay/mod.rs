@@ -140,12 +140,11 @@ impl RelaySelection {
 
     /// Returns true when a home relay may be announced to other nodes.
     fn may_announce(&self, home: &RelayUrl, now: Instant) -> bool {
-        let is_gone = |(silent, since): &(RelayUrl, Instant)| {
-            silent == home && now.duration_since(*since) >= GONE_AFTER
+        let is_gone = match &self.silent {
+            Some((silent, since)) => silent == home && now.duration_since(*since) >= GONE_AFTER,
+            None => false,
         };
-        self.used.contains(home)
-            && self.answered.as_ref() == Some(home)
-            && !self.silent.as_ref().is_some_and(is_gone)
+        self.used.contains(home) && self.answered.as_ref() == Some(home) && !is_gone
     }
 }
 
@@ -180,11 +179,13 @@ impl Relays {
     /// as well.
     pub(super) fn alternatives(&self) -> BTreeSet<RelayUrl> {
         let selection = self.selection();
-        let home = selection
-            .answered
-            .as_ref()
-            .filter(|home| selection.used.contains(*home) && selection.silent.is_none());
-        home.map_or_else(|| selection.used.clone(), |home| [home.clone()].into())
+        if let Some(home) = &selection.answered
+            && selection.used.contains(home)
+            && selection.silent.is_none()
+        {
+            return BTreeSet::from([home.clone()]);
+        }
+        selection.used.clone()
     }
 }
 
@@ -207,11 +208,11 @@ impl Transport {
     pub(super) fn home_relay(&self) -> Option<String> {
         let address = self.inner.endpoint.addr();
         let home = address.relay_urls().next()?;
-        self.inner
-            .relays
-            .selection()
-            .may_announce(home, Instant::now())
-            .then(|| home.to_string())
+        let selection = self.inner.relays.selection();
+        if !selection.may_announce(home, Instant::now()) {
+            return None;
+        }
+        Some(home.to_string())
     }
 
     /// Sets the relays to choose from, at most [`RELAYS_MAX`], and replaces a home relay that does not answer. To be

@@ -190,6 +190,7 @@ async fn forward(mut request: Request<Incoming>) -> anyhow::Result<Response<Body
     let stream = dial(request.uri()).await?;
     let (mut sender, driver) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await?;
     let driving = AbortOnDropHandle::new(tasks::spawn(driver));
+
     let authority = request
         .uri()
         .authority()
@@ -199,7 +200,8 @@ async fn forward(mut request: Request<Incoming>) -> anyhow::Result<Response<Body
     request.headers_mut().remove(PROXY_AUTHORIZATION);
     request.headers_mut().entry(HOST).or_insert(authority);
     let path = request.uri().path_and_query().cloned();
-    *request.uri_mut() = path.map_or_else(Uri::default, Uri::from);
+    *request.uri_mut() = path.map(Uri::from).unwrap_or_default();
+
     let (head, body) = sender.send_request(request).await?.into_parts();
     let body = axum::body::to_bytes(Body::new(body), ANSWER_BYTES_MAX).await?;
     drop(driving);

@@ -51,17 +51,15 @@ impl Pool {
         });
 
         let slots = peers.entry((peer, protocol)).or_default();
-        let least_used = slots
-            .iter()
-            .min_by_key(|slot| slot.strong_count())
-            .and_then(Weak::upgrade);
-        least_used
-            .filter(|_| slots.len() >= TUNNEL_CONNECTIONS_MAX)
-            .unwrap_or_else(|| {
-                let slot = Arc::default();
-                slots.push(Arc::downgrade(&slot));
-                slot
-            })
+        if slots.len() >= TUNNEL_CONNECTIONS_MAX
+            && let Some(least_used) = slots.iter().min_by_key(|slot| slot.strong_count())
+            && let Some(slot) = least_used.upgrade()
+        {
+            return slot;
+        }
+        let slot = Arc::default();
+        slots.push(Arc::downgrade(&slot));
+        slot
     }
 }
 

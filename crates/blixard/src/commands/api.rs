@@ -100,8 +100,8 @@ impl Drop for SocketFile<'_> {
 
 async fn on_socket(client: &Client, path: &Path) -> anyhow::Result<()> {
     // A file of any other kind refuses a connection too, and would count as left behind.
-    if let Ok(facts) = path.symlink_metadata()
-        && !facts.file_type().is_socket()
+    if let Ok(metadata) = path.symlink_metadata()
+        && !metadata.file_type().is_socket()
     {
         let problem = format!("{} exists, and is not a socket", path.display());
         bail!(Failure::usage(problem).next_step("name a new file"));

@@ -30,14 +30,12 @@ pub(super) async fn run(client: &Client, log: Log) -> anyhow::Result<()> {
         follow,
         output,
     } = log;
-    let numbers =
-        |entries: &[AuditView]| entries.iter().map(|entry| entry.number).collect::<Vec<_>>();
     if !follow {
         let entries = client.audit(last).await?;
         return output.show(
             &entries,
             |entries| entries.iter().map(line).collect(),
-            |entries| numbers(entries),
+            |entries| entries.iter().map(|entry| entry.number).collect(),
         );
     }
     let entries = client.watch_audit(last).await?;
@@ -45,9 +43,11 @@ pub(super) async fn run(client: &Client, log: Log) -> anyhow::Result<()> {
     let mut seen: Option<u64> = None;
     while let Some(entry) = entries.next().await {
         let entry = entry?;
-        let missed = seen.map_or(0, |seen| entry.number.saturating_sub(seen + 1));
-        if missed > 0 {
-            output::note(&format!("skipped {missed} writes: they arrived too fast"));
+        if let Some(seen) = seen {
+            let missed = entry.number.saturating_sub(seen + 1);
+            if missed > 0 {
+                output::note(&format!("skipped {missed} writes: they arrived too fast"));
+            }
         }
         seen = Some(entry.number);
         output.show_item(&entry, line, |entry| entry.number)?;
@@ -61,33 +61,37 @@ pub(super) async fn run(client: &Client, log: Log) -> anyhow::Result<()> {
 
 /// Formats an entry as one line: time, client, action, object and outcome.
 fn line(entry: &AuditView) -> String {
-    // A time beyond the year 9999 has no such format, and is shown in milliseconds.
-    let mut at = String::new();
-    let since = Duration::from_millis(entry.at.0);
-    let shown = UNIX_EPOCH
-        .checked_add(since)
-        .map(|at_utc| write!(at, "{}", humantime::format_rfc3339_seconds(at_utc)));
-    if !matches!(shown, Some(Ok(()))) {
-        at = format!("{} ms", entry.at.0);
-    }
+    let at = time_text(entry);
     let by = match (&entry.client_name, &entry.client, &entry.node) {
         (Some(name), ..) => name.clone(),
         (None, Some(key), _) => key.short(),
         (None, None, Some(node)) => format!("node {node}"),
         (None, None, None) => "unknown".to_owned(),
     };
-    let end = entry
-        .rejection
-        .as_ref()
-        .map_or_else(|| "done".to_owned(), |why| format!("rejected: {why}"));
-    let operation = entry
-        .action
-        .clone()
-        .unwrap_or_else(|| entry.deed.to_string());
+    let outcome = match &entry.rejection {
+        Some(rejection) => format!("rejected: {rejection}"),
+        None => "done".to_owned(),
+    };
+    let action = match &entry.action {
+        Some(action) => action.clone(),
+        None => entry.deed.to_string(),
+    };
     output::clean(&format!(
-        "{at}  {by:<12}  {operation:<15}  {}: {end}",
+        "{at}  {by:<12}  {action:<15}  {}: {outcome}",
         entry.object
     )) + "\n"
+}
+
+/// Formats the time of an entry as in RFC 3339. A time beyond the year 9999 has no such form, and is shown in
+/// milliseconds.
+fn time_text(entry: &AuditView) -> String {
+    let mut text = String::new();
+    if let Some(time) = UNIX_EPOCH.checked_add(Duration::from_millis(entry.at.0))
+        && write!(text, "{}", humantime::format_rfc3339_seconds(time)).is_ok()
+    {
+        return text;
+    }
+    format!("{} ms", entry.at.0)
 }
 
 #[cfg(test)]

@@ -193,8 +193,8 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
                 let failure = Failure::new(Exit::NotFound, format!("there is no catalog {name}"));
                 bail!(failure.next_step("see `blixard catalog list`"));
             };
-            let one = std::slice::from_ref(catalog);
-            output.show(catalog, |_| text(one), |_| names(one))
+            let catalogs = std::slice::from_ref(catalog);
+            output.show(catalog, |_| text(catalogs), |_| names(catalogs))
         }
         Verb::List { output } => {
             node.ask(async |client| {
@@ -318,23 +318,20 @@ fn progress(image: &ImageName, pulled: &PullView) -> String {
 }
 
 fn names(catalogs: &[CatalogView]) -> Vec<String> {
-    let of = |catalog: &CatalogView| {
-        catalog
-            .images
-            .iter()
-            .map(|image| format!("{}/{}", catalog.name, image.name))
-            .collect::<Vec<_>>()
-    };
-    catalogs.iter().flat_map(of).collect()
+    let mut names = Vec::new();
+    for catalog in catalogs {
+        for image in &catalog.images {
+            names.push(format!("{}/{}", catalog.name, image.name));
+        }
+    }
+    names
 }
 
 fn text(catalogs: &[CatalogView]) -> String {
     let mut table = Table::new(&["CATALOG", "IMAGE", "KIND", "SIZE", "AGE", "STATE", "NOTE"]);
     for catalog in catalogs {
-        if let Some(failure) = catalog
-            .origin
-            .as_ref()
-            .and_then(|origin| origin.failure.as_ref())
+        if let Some(origin) = &catalog.origin
+            && let Some(failure) = &origin.failure
         {
             table.row([
                 &catalog.name,

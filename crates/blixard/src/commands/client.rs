@@ -12,7 +12,7 @@ use crate::support::listing;
 use crate::support::output::{self, Output, Table};
 use crate::support::values::{self, Ttl};
 
-/// Nodes whose addresses a new key gets. A client needs only one that answers.
+/// Nodes whose addresses a new key gets. A client needs only one node that answers.
 const TICKET_NODES_MAX: usize = 5;
 
 /// Commands of `blixard client`.
@@ -129,21 +129,23 @@ impl Terms {
 
 /// Describes all roles of a client, each with its project and its end.
 pub(super) fn roles_text(client: &ClientView) -> String {
-    let text = |grant: &RoleGrant| {
-        let mut text = grant.role.to_string();
-        if let Some(project) = &grant.project {
-            text += &format!(" in {project}");
-        }
-        if let Some(end) = grant.expires_at {
-            text += &format!(" for {}", output::span(end.since_ms(output::now())));
-        }
-        text
-    };
     // Nodes before release 0.4.0 send no grants.
     if client.grants.is_empty() {
         return client.role.to_string();
     }
-    Vec::from_iter(client.grants.iter().map(text)).join(", ")
+    let grants: Vec<String> = client.grants.iter().map(grant_text).collect();
+    grants.join(", ")
+}
+
+fn grant_text(grant: &RoleGrant) -> String {
+    let mut text = grant.role.to_string();
+    if let Some(project) = &grant.project {
+        text += &format!(" in {project}");
+    }
+    if let Some(end) = grant.expires_at {
+        text += &format!(" for {}", output::span(end.since_ms(output::now())));
+    }
+    text
 }
 
 /// Runs `blixard client`.
@@ -179,7 +181,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
 /// Prints the id of this user's key. It contacts no node.
 fn show_own_id(output: Output) -> anyhow::Result<()> {
     let id = connect::client_key()?.id();
-    // A job with BLIXARD_KEY may have no state folder.
+    // A CI job with BLIXARD_KEY may have no state folder.
     let name = UserState::locate().ok().map(|user| user.user_name());
     // Standard output has only the id, for scripts. The advice goes to standard error.
     output.show(
@@ -229,13 +231,13 @@ async fn create(
             relay_url: node.relay_url,
         });
     let key = SecretKey::generate();
-    let word = KeyTicket::new(&key, peers.collect()).seal();
+    let ticket = KeyTicket::new(&key, peers.collect()).seal();
 
     let granted = terms.grant(node, client, key.id(), Some(name)).await?;
-    let created = serde_json::json!({ "client": granted, "key": word });
+    let created = serde_json::json!({ "client": granted, "key": ticket });
     terms
         .output
-        .show(&created, |_| format!("{word}\n"), |_| vec![granted.id])?;
+        .show(&created, |_| format!("{ticket}\n"), |_| vec![granted.id])?;
     output::note(&format!(
         "client {} has the role {}. Store this word as the secret BLIXARD_KEY: it is shown only now",
         output::clean(&granted.name),
@@ -272,9 +274,10 @@ impl Revocation {
                 Some(project) => client.revoke_grant(revoked, Some(project)).await?,
                 None => client.revoke_client(revoked).await?,
             }
-            let scope = project
-                .map(|it| format!(" in project {it}"))
-                .unwrap_or_default();
+            let scope = match project {
+                Some(project) => format!(" in project {project}"),
+                None => String::new(),
+            };
             self.output.show(
                 &serde_json::json!({ "revoked": revoked }),
                 |_| format!("client {} is revoked{scope}\n", revoked.short()),

@@ -295,8 +295,8 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             )
         }
         Verb::Drain(drain) => drain.run(client).await,
-        Verb::Cordon(of) => of.cordon(client).await,
-        Verb::Uncordon(of) => of.uncordon(client).await,
+        Verb::Cordon(host) => host.cordon(client).await,
+        Verb::Uncordon(host) => host.uncordon(client).await,
         Verb::Rebalance(rebalance) => rebalance.run(client).await,
         Verb::Leave {
             drain,
@@ -349,10 +349,10 @@ async fn run_token(client: &Client, verb: TokenVerb) -> anyhow::Result<()> {
                 Some(1) => "one node".to_owned(),
                 Some(uses) => format!("{uses} nodes"),
             };
-            let end = ttl_ms.map_or_else(
-                || "until it is revoked".to_owned(),
-                |ms| format!("for {}", output::span(ms)),
-            );
+            let end = match ttl_ms {
+                Some(ms) => format!("for {}", output::span(ms)),
+                None => "until it is revoked".to_owned(),
+            };
             output::note(&format!(
                 "the ticket is valid for {nodes} {end}: `blixard node --join TICKET`; token {}",
                 created.token.id
@@ -394,9 +394,10 @@ fn token_table(tokens: &[TokenView]) -> Table {
                 ms => output::span(ms),
             },
         };
-        let uses = token
-            .uses_left
-            .map_or_else(|| "any".to_owned(), |uses| uses.to_string());
+        let uses = match token.uses_left {
+            Some(uses) => uses.to_string(),
+            None => "any".to_owned(),
+        };
         table.row([
             &token.id,
             &token.state,

@@ -97,7 +97,6 @@ struct Shown {
 
 /// Runs `blixard context`.
 pub(super) fn run(node: &NodeAddress, verb: Verb) -> anyhow::Result<()> {
-    let file = ContextFile::require;
     match verb {
         Verb::Show { name: None, output } => show(node.choose()?, output),
         Verb::Show {
@@ -105,14 +104,16 @@ pub(super) fn run(node: &NodeAddress, verb: Verb) -> anyhow::Result<()> {
             output,
         } => {
             let choice = Choice {
-                nodes: named(&file()?.read()?, &name)?.nodes.clone(),
+                nodes: named(&ContextFile::require()?.read()?, &name)?
+                    .nodes
+                    .clone(),
                 context: Some(name),
                 origin: "argument".to_owned(),
             };
             show(choice, output)
         }
         Verb::List { output } => {
-            let Contexts { current, contexts } = file()?.read()?;
+            let Contexts { current, contexts } = ContextFile::require()?.read()?;
             let shown = contexts.into_iter().map(|(name, entry)| {
                 let is_current = current.as_ref() == Some(&name);
                 Shown {
@@ -121,9 +122,9 @@ pub(super) fn run(node: &NodeAddress, verb: Verb) -> anyhow::Result<()> {
                     nodes: without_secrets(&entry.nodes),
                 }
             });
-            let names =
-                |shown: &Vec<Shown>| shown.iter().map(|context| context.name.clone()).collect();
-            output.show(&shown.collect(), list_text, names)
+            output.show(&shown.collect(), list_text, |shown| {
+                shown.iter().map(|context| context.name.clone()).collect()
+            })
         }
         Verb::Add {
             name,
@@ -132,63 +133,61 @@ pub(super) fn run(node: &NodeAddress, verb: Verb) -> anyhow::Result<()> {
             replace,
             output,
         } => {
-            let shown =
-                file()?.change(|contexts| {
-                    if !replace && contexts.contexts.contains_key(&name) {
-                        let failure = Failure::usage(format!("context {name} exists already"));
-                        bail!(failure.next_step(
-                            "choose another name, or replace the context with --replace"
-                        ));
-                    }
-                    contexts.contexts.insert(
-                        name.clone(),
-                        Entry {
-                            nodes: nodes.clone(),
-                            project: node.typed_project().cloned(),
-                        },
-                    );
-                    if make_current {
-                        contexts.current = Some(name.clone());
-                    }
-                    let is_current = contexts.current.as_ref() == Some(&name);
-                    Ok(Shown {
-                        name: name.clone(),
-                        is_current,
-                        nodes,
-                    })
-                })?;
-            let text = |shown: &Shown| {
-                let state = if shown.is_current {
-                    "the current context"
-                } else {
-                    "not the current context"
-                };
-                format!("context {name} is saved, and is {state}\n")
+            let entry = Entry {
+                nodes: nodes.clone(),
+                project: node.typed_project().cloned(),
             };
-            output.show(&shown, text, |shown| vec![shown.name.clone()])
+            let is_current = ContextFile::require()?.change(|contexts| {
+                if !replace && contexts.contexts.contains_key(&name) {
+                    let failure = Failure::usage(format!("context {name} exists already"));
+                    let next_step = "choose another name, or replace the context with --replace";
+                    bail!(failure.next_step(next_step));
+                }
+                contexts.contexts.insert(name.clone(), entry);
+                if make_current {
+                    contexts.current = Some(name.clone());
+                }
+                Ok(contexts.current.as_ref() == Some(&name))
+            })?;
+
+            let state = if is_current {
+                "the current context"
+            } else {
+                "not the current context"
+            };
+            let text = format!("context {name} is saved, and is {state}\n");
+            let shown = Shown {
+                name,
+                is_current,
+                nodes,
+            };
+            output.show(&shown, |_| text, |shown| vec![shown.name.clone()])
         }
         Verb::Use {
             name,
             none: _,
             output,
         } => {
-            file()?.change(|contexts| {
+            ContextFile::require()?.change(|contexts| {
                 if let Some(name) = &name {
                     named(contexts, name)?;
                 }
                 contexts.current.clone_from(&name);
                 Ok(())
             })?;
-            let text = |_: &_| match &name {
+
+            let text = match &name {
                 Some(name) => format!("context {name} is the current context\n"),
                 None => "there is no current context\n".to_owned(),
             };
-            output.show(&serde_json::json!({ "current": name }), text, |_| {
-                name.iter().cloned().collect()
-            })
+            output.show(
+                &serde_json::json!({ "current": name }),
+                |_| text,
+                |_| name.iter().cloned().collect(),
+            )
         }
         Verb::Delete { names, output } => {
-            file()?.change(|contexts| {
+            ContextFile::require()?.change(|contexts| {
                 for name in &names {
                     named(contexts, name)?;
                     contexts.contexts.remove(name);
@@ -213,30 +212,27 @@ fn show(choice: Choice, output: Output) -> anyhow::Result<()> {
         nodes: without_secrets(&choice.nodes),
         ..choice
     };
-    let text = |choice: &Choice| {
-        let mut table = Table::of_pairs();
-        table.row([
-            &"context",
-            &choice
-                .context
-                .as_ref()
-                .map(ToString::to_string)
-                .unwrap_or_default(),
-        ]);
-        match choice.nodes.as_slice() {
-            [] if choice.origin != "default" => table.row([&"nodes", &"those in the key"]),
-            [] => table.row([&"nodes", &"those that you started on this host"]),
-            nodes => table.row([
-                &"nodes",
-                &output::list(nodes.iter().map(|node| short_form(node))),
-            ]),
-        }
-        table.row([&"selected by", &choice.origin]);
-        table.render()
-    };
-    output.show(&choice, text, |choice| {
+    output.show(&choice, choice_text, |choice| {
         choice.context.iter().cloned().collect()
     })
+}
+
+fn choice_text(choice: &Choice) -> String {
+    let context = match &choice.context {
+        Some(name) => name.to_string(),
+        None => String::new(),
+    };
+    let nodes = match choice.nodes.as_slice() {
+        [] if choice.origin != "default" => "those in the key".to_owned(),
+        [] => "those that you started on this host".to_owned(),
+        nodes => output::list(nodes.iter().map(|node| short_form(node))),
+    };
+
+    let mut table = Table::of_pairs();
+    table.row([&"context", &context]);
+    table.row([&"nodes", &nodes]);
+    table.row([&"selected by", &choice.origin]);
+    table.render()
 }
 
 fn list_text(contexts: &Vec<Shown>) -> String {
@@ -254,15 +250,18 @@ fn list_text(contexts: &Vec<Shown>) -> String {
 
 /// Removes the secrets of tickets. `--addr` still takes the result.
 fn without_secrets(nodes: &[String]) -> Vec<String> {
-    let shown = |node: &String| match node.parse() {
+    nodes.iter().map(|node| without_secret(node)).collect()
+}
+
+fn without_secret(node: &str) -> String {
+    match node.parse() {
         Ok(Target::Ticket(ticket)) => Ticket {
             secret: None,
             ..*ticket
         }
         .to_string(),
         _ => without_tickets(node),
-    };
-    nodes.iter().map(shown).collect()
+    }
 }
 
 /// Returns a short form for tables: tickets and endpoint ids are too long for them.

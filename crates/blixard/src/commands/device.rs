@@ -104,7 +104,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         ),
         Verb::Show { name, output } => {
             let mut devices = client.devices().await?;
-            devices.retain(|it| it.definition.name == name);
+            devices.retain(|device| device.definition.name == name);
             if devices.is_empty() {
                 return Err(DEVICES.missing(name.as_str()).into());
             }
@@ -117,8 +117,8 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         } => {
             let remove = async |name: DeviceName| {
                 client.delete_device(host, &name).await?;
-                let text = |_: &DeviceName| format!("device {name} is removed from node {host}\n");
-                output.show(&name, text, |_| vec![&name])
+                let text = format!("device {name} is removed from node {host}\n");
+                output.show(&name, |_| text, |_| vec![&name])
             };
             listing::for_each(names, remove).await
         }
@@ -141,21 +141,20 @@ async fn add(client: &Client, device: NewDevice) -> anyhow::Result<()> {
             output::clean(problem)
         ));
     }
-    let text = |view: &DeviceView| {
-        let what = output::clean(&selection_of(view));
-        format!(
-            "device {name} is {what} of node {}. Give it to a VM: `--device {name}`\n",
-            device.host
-        )
-    };
-    device.output.show(&view, text, |_| vec![name])
+
+    let selection = output::clean(&selection_of(&view));
+    let text = format!(
+        "device {name} is {selection} of node {}. Give it to a VM: `--device {name}`\n",
+        device.host
+    );
+    device.output.show(&view, |_| text, |_| vec![name])
 }
 
 /// Describes what a guest gets.
 fn selection_of(view: &DeviceView) -> String {
     let definition = &view.definition;
     let mut others = view.group.clone();
-    others.retain(|it| Some(it) != definition.pci.as_ref());
+    others.retain(|address| Some(address) != definition.pci.as_ref());
     if others.is_empty() {
         return definition.to_string();
     }
@@ -183,7 +182,7 @@ fn address_of(found: &FoundDeviceView) -> String {
     }
 }
 
-/// Lists the devices of a host. The obstacles follow the table, because most devices of a host have the same one.
+/// Lists the devices of a host. The obstacles follow the table as footnotes, because most devices share one.
 fn found_table(devices: &[FoundDeviceView]) -> String {
     let mut table = Table::new(&[
         "BUS",
@@ -201,7 +200,10 @@ fn found_table(devices: &[FoundDeviceView]) -> String {
             if !obstacles.contains(&obstacle) {
                 obstacles.push(obstacle);
             }
-            let before = obstacles.iter().take_while(|it| **it != obstacle).count();
+            let before = obstacles
+                .iter()
+                .take_while(|known| **known != obstacle)
+                .count();
             usable = format!("no ({})", before + 1);
         }
         table.row([

@@ -206,12 +206,12 @@ async fn raw_image(
     let file = File::open(path)?;
     let folder = folder.to_owned();
     drop(downloads);
-    let convert = move || blixard_disks::raw_image(file, format_of(disk.format), &folder);
-    Ok(Some(
-        tokio::task::spawn_blocking(convert)
-            .await?
-            .with_context(|| format!("read image {}", image.name))?,
-    ))
+    let raw = tokio::task::spawn_blocking(move || {
+        blixard_disks::raw_image(file, format_of(disk.format), &folder)
+    })
+    .await?
+    .with_context(|| format!("read image {}", image.name))?;
+    Ok(Some(raw))
 }
 
 pub(super) fn format_of(format: DiskFormat) -> blixard_disks::DiskFormat {

@@ -35,22 +35,21 @@ pub(super) async fn print_records(
         .nodes
         .into_iter()
         .filter(|node| matches!(node.role, Some(Role::Leader | Role::Voter)));
-    let record = |node: blixard_api::NodeView| {
+    let mut records = Vec::new();
+    for node in voters {
         let peer = PeerAddress {
             endpoint: node.endpoint_id,
             addresses: node.addresses,
             relay_url: node.relay_url,
         };
-        let value = dns_record(cluster.cluster_id, peer);
-        Record {
+        records.push(Record {
             name: domain.record_name(),
             kind: "TXT",
             ttl_s: TTL_S,
-            value,
+            value: dns_record(cluster.cluster_id, peer),
             node: node.id,
-        }
-    };
-    let records: Vec<Record> = voters.map(record).collect();
+        });
+    }
     if records.is_empty() {
         bail!("the cluster has no voters to publish: try again in a moment");
     }

@@ -267,12 +267,14 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             .await
         }
         Verb::List { output } => {
-            let names = |documents: &Vec<DocumentView>| {
-                documents.iter().map(|one| one.name.clone()).collect()
-            };
             node.ask(async |client| {
-                let all = listing::sorted(client.documents().await?, |it| it.name.as_str());
-                output.show(&all, |all| documents_text(all), names)
+                let documents =
+                    listing::sorted(client.documents().await?, |document| document.name.as_str());
+                output.show(
+                    &documents,
+                    |documents| documents_text(documents),
+                    |documents| names_of(documents),
+                )
             })
             .await
         }
@@ -309,13 +311,9 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             let value = read_value(&file)?;
             node.ask(async |client| {
                 let entry = client.set_value(&document, &key, value).await?;
-                let text = |entry: &EntryView| {
-                    format!(
-                        "{key} in {document} is set: {}\n",
-                        output::bytes(entry.bytes)
-                    )
-                };
-                output.show(&entry, text, key_of)
+                let size = output::bytes(entry.bytes);
+                let text = format!("{key} in {document} is set: {size}\n");
+                output.show(&entry, |_| text, key_of)
             })
             .await
         }
@@ -367,9 +365,13 @@ async fn share(client: &Client, args: &Share) -> anyhow::Result<()> {
     } = args;
     if *list {
         let shares = client.document_shares(document).await?;
-        let ids = |shares: &Vec<DocumentShareView>| shares.iter().map(|share| share.id).collect();
-        return output.show(&shares, |shares| shares_text(shares), ids);
+        return output.show(
+            &shares,
+            |shares| shares_text(shares),
+            |shares| shares.iter().map(|share| share.id).collect(),
+        );
     }
+
     if let Some(id) = stop {
         client.stop_document_share(document, *id).await?;
         let answer = serde_json::json!({ "stopped": id });
@@ -379,6 +381,7 @@ async fn share(client: &Client, args: &Share) -> anyhow::Result<()> {
             |_| vec![*id],
         );
     }
+
     let ttl_ms = ttl.map(|ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX));
     let created = client
         .share_document(
@@ -417,23 +420,25 @@ fn read_value(file: &Path) -> anyhow::Result<Bytes> {
             (name, Box::new(opened))
         }
     };
+
     let mut value = Vec::new();
     reader
         .take(DOCUMENT_VALUE_BYTES_MAX + 1)
         .read_to_end(&mut value)
         .with_context(|| format!("read {name}"))?;
-    let problem = match value.len() as u64 {
-        0 => "is empty, and a value needs at least one byte: `blixard doc delete` removes a key"
-            .to_owned(),
-        bytes if bytes > DOCUMENT_VALUE_BYTES_MAX => {
-            format!(
-                "is larger than {}, the maximum size of a value",
-                output::bytes(DOCUMENT_VALUE_BYTES_MAX)
-            )
-        }
-        _ => return Ok(value.into()),
-    };
-    bail!(Failure::usage(format!("{name} {problem}")))
+
+    if value.is_empty() {
+        bail!(Failure::usage(format!(
+            "{name} is empty, and a value needs at least one byte: `blixard doc delete` removes a key"
+        )));
+    }
+    if value.len() as u64 > DOCUMENT_VALUE_BYTES_MAX {
+        bail!(Failure::usage(format!(
+            "{name} is larger than {}, the maximum size of a value",
+            output::bytes(DOCUMENT_VALUE_BYTES_MAX)
+        )));
+    }
+    Ok(value.into())
 }
 
 /// Prints a value, or writes it to a file.
@@ -442,17 +447,25 @@ async fn write_value(value: &[u8], file: &Path, confirmation: Confirmation) -> a
         let target = replacement::named_file(file, confirmation).await?;
         return replacement::commit(vec![Replacement::write(value, &target)?]);
     }
+
     // Another user may have written the value, so control characters in it must not reach this user's terminal.
-    let is_text = |text: &str| {
-        text.lines()
-            .all(|line| output::clean(&line.replace('\t', " ")) == line.replace('\t', " "))
-    };
-    if io::stdout().is_terminal() && !std::str::from_utf8(value).is_ok_and(is_text) {
+    if io::stdout().is_terminal() && !is_plain_text(value) {
         bail!(Failure::usage(
             "the value is not plain text: name a file for it, or redirect it"
         ));
     }
     output::print(value)
+}
+
+/// Returns true for UTF-8 text without control characters, except for tabs and the ends of lines.
+fn is_plain_text(value: &[u8]) -> bool {
+    let Ok(text) = std::str::from_utf8(value) else {
+        return false;
+    };
+    text.lines().all(|line| {
+        let line = line.replace('\t', " ");
+        output::clean(&line) == line
+    })
 }
 
 async fn watch(client: &Client, keys: &KeySelection, output: Output) -> anyhow::Result<()> {
@@ -465,6 +478,13 @@ async fn watch(client: &Client, keys: &KeySelection, output: Output) -> anyhow::
         "the node ended the stream of document {}: try again, or name another node with --addr",
         keys.document
     )
+}
+
+fn names_of(documents: &[DocumentView]) -> Vec<DocumentName> {
+    documents
+        .iter()
+        .map(|document| document.name.clone())
+        .collect()
 }
 
 fn key_of(entry: &EntryView) -> Vec<DocumentKey> {
@@ -530,9 +550,10 @@ fn shares_text(shares: &[DocumentShareView]) -> String {
 
 /// Returns the node that wrote an entry: its number, or the beginning of its key if it has left the cluster.
 fn writer(entry: &EntryView) -> String {
-    entry
-        .node
-        .map_or_else(|| entry.written_by.short(), |node| format!("node {node}"))
+    match entry.node {
+        Some(node) => format!("node {node}"),
+        None => entry.written_by.short(),
+    }
 }
 
 /// Returns the state of an entry.

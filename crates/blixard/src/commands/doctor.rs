@@ -52,6 +52,7 @@ pub(super) async fn run(node: NodeAddress, doctor: Doctor) -> anyhow::Result<Exi
         let checkup = local::test_host(doctor.config, doctor.data_dir).await?;
         return show(&[checkup], doctor.output);
     }
+
     // No node is named, and this user has started none.
     let has_no_target = node.choose()?.nodes.is_empty()
         && !has_key_variable()
@@ -73,6 +74,7 @@ pub(super) async fn run(node: NodeAddress, doctor: Doctor) -> anyhow::Result<Exi
         }
         Err(error) => return Err(error),
     };
+
     if let Some(file) = &doctor.bundle {
         let settings = local::settings(doctor.config.clone(), doctor.data_dir.clone());
         bundle::write(file, &checkups, settings, state)?;
@@ -95,30 +97,42 @@ async fn check(client: &Client, doctor: &Doctor) -> anyhow::Result<Vec<Checkup>>
             .map(async |node| (node.id, client.doctor(Some(node.id)).await)),
     )
     .await;
-    let checkup = |(node, result): (NodeId, Result<Checkup, ClientError>)| match result {
-        Err(ClientError::Fault(fault)) if fault.kind == FaultKind::Unavailable => {
-            let advice = "run `blixard doctor` on its host";
-            Ok(Checkup {
-                node: Some(node),
-                findings: vec![Finding::failure("node", fault.message, advice)],
-            })
-        }
-        result => Ok(result?),
-    };
-    checked.into_iter().map(checkup).collect()
+
+    let mut checkups = Vec::new();
+    for (node, result) in checked {
+        let checkup = match result {
+            // An unreachable node is a finding, and does not hide the findings of the other nodes.
+            Err(ClientError::Fault(fault)) if fault.kind == FaultKind::Unavailable => {
+                let advice = "run `blixard doctor` on its host";
+                Checkup {
+                    node: Some(node),
+                    findings: vec![Finding::failure("node", fault.message, advice)],
+                }
+            }
+            result => result?,
+        };
+        checkups.push(checkup);
+    }
+    Ok(checkups)
 }
 
 /// Prints the findings, and returns the exit code for their severity.
 pub(super) fn show(checkups: &[Checkup], output: Output) -> anyhow::Result<ExitCode> {
-    let names = |checkups: &&[Checkup]| {
-        let found = checkups.iter().flat_map(|checkup| &checkup.findings);
-        found
-            .filter(|finding| finding.severity != Severity::Ok)
-            .map(|finding| finding.about.clone())
-            .collect::<Vec<_>>()
-    };
-    output.show(&checkups, |checkups| text(checkups), names)?;
+    output.show(
+        &checkups,
+        |checkups| text(checkups),
+        |checkups| subjects_of_problems(checkups),
+    )?;
     Ok(ExitCode::from(code(checkups)))
+}
+
+fn subjects_of_problems(checkups: &[Checkup]) -> Vec<String> {
+    checkups
+        .iter()
+        .flat_map(|checkup| &checkup.findings)
+        .filter(|finding| finding.severity != Severity::Ok)
+        .map(|finding| finding.about.clone())
+        .collect()
 }
 
 /// Returns 0 without problems, 1 with warnings, 2 with failures.
@@ -139,9 +153,10 @@ fn code(checkups: &[Checkup]) -> u8 {
 fn text(checkups: &[Checkup]) -> String {
     let mut text = String::new();
     for Checkup { node, findings } in checkups {
-        match node {
-            Some(node) if checkups.len() > 1 => text += &format!("node {node}\n"),
-            _ => {}
+        if let Some(node) = node
+            && checkups.len() > 1
+        {
+            text += &format!("node {node}\n");
         }
         let mut findings: Vec<&Finding> = findings.iter().collect();
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));

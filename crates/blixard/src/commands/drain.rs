@@ -29,7 +29,7 @@ pub(super) struct OfNode {
 #[derive(Debug, Args)]
 pub(super) struct Drain {
     #[command(flatten)]
-    of: OfNode,
+    host: OfNode,
     /// Shut down the guests that cannot move live, and boot them on their new hosts.
     #[arg(long)]
     cold: bool,
@@ -89,31 +89,33 @@ impl OfNode {
 
 impl Drain {
     pub(super) async fn run(self, client: &Client) -> anyhow::Result<()> {
-        let OfNode { node, output } = self.of;
-        let view = match (self.dry_run, self.no_wait) {
-            (true, _) => client.drain_plan(node, self.cold).await?,
-            (_, true) => begin(client, node, self.cold).await?,
-            _ => drain(client, node, self.cold).await?,
-        };
-        let empty = match view.is_draining {
-            true => format!(
-                "node {node} is empty, and gets no VMs until `blixard host uncordon {}`\n",
-                hosts::name(node)
-            ),
-            false => format!("node {node} has nothing to move\n"),
+        let OfNode { node, output } = self.host;
+        let view = if self.dry_run {
+            client.drain_plan(node, self.cold).await?
+        } else if self.no_wait {
+            begin(client, node, self.cold).await?
+        } else {
+            drain(client, node, self.cold).await?
         };
         output.show(
             &view,
-            |view| {
-                if view.moves.is_empty() {
-                    empty
-                } else {
-                    table(&view.moves)
-                }
-            },
+            |view| drain_text(node, view),
             |view| names(&view.moves),
         )
     }
+}
+
+fn drain_text(node: NodeId, view: &DrainView) -> String {
+    if !view.moves.is_empty() {
+        return table(&view.moves);
+    }
+    if !view.is_draining {
+        return format!("node {node} has nothing to move\n");
+    }
+    format!(
+        "node {node} is empty, and gets no VMs until `blixard host uncordon {}`\n",
+        hosts::name(node)
+    )
 }
 
 async fn begin(client: &Client, node: NodeId, allows_cold: bool) -> anyhow::Result<DrainView> {
@@ -162,12 +164,16 @@ impl Rebalance {
             return self.output.show(&plan, |_| text, |plan| names(plan));
         }
         if self.dry_run {
-            return self.output.show(&plan, |it| table(it), |it| names(it));
+            return self
+                .output
+                .show(&plan, |plan| table(plan), |plan| names(plan));
         }
 
         output::note(table(&plan).trim_end());
-        let moving = plan.iter().filter(|line| line.to.is_some());
-        let vms: Vec<VmName> = moving.filter_map(|line| line.name.parse().ok()).collect();
+        let moving = plan.iter().filter(|migration| migration.to.is_some());
+        let vms: Vec<VmName> = moving
+            .filter_map(|migration| migration.name.parse().ok())
+            .collect();
         if !vms.is_empty() {
             self.confirmation.ask("Move them?").await?;
         }
@@ -200,27 +206,30 @@ impl Rebalance {
     }
 }
 
-fn names(moves: &[PlannedMigration]) -> Vec<String> {
-    moves.iter().map(|line| line.name.clone()).collect()
+fn names(migrations: &[PlannedMigration]) -> Vec<String> {
+    migrations
+        .iter()
+        .map(|migration| migration.name.clone())
+        .collect()
 }
 
-fn table(moves: &[PlannedMigration]) -> String {
+fn table(migrations: &[PlannedMigration]) -> String {
     let mut table = Table::new(&["KIND", "NAME", "FROM", "TO", "HOW", "REASON"]);
-    for line in moves {
-        let to = line.to.map_or(
-            if line.is_blocked() { "stays" } else { "waits" }.to_owned(),
-            hosts::name,
-        );
-        let reasons = line
-            .reason
-            .iter()
-            .chain(line.obstacle.as_ref().map(|obstacle| &obstacle.reason));
-        let mode = line.mode.map(|mode| mode.to_string());
-        let reasons = Vec::from_iter(reasons.cloned());
+    for migration in migrations {
+        let to = match migration.to {
+            Some(node) => hosts::name(node),
+            None if migration.is_blocked() => "stays".to_owned(),
+            None => "waits".to_owned(),
+        };
+        let mode = migration.mode.map(|mode| mode.to_string());
+        let mut reasons = Vec::from_iter(migration.reason.clone());
+        if let Some(obstacle) = &migration.obstacle {
+            reasons.push(obstacle.reason.clone());
+        }
         table.row([
-            &line.kind,
-            &line.name,
-            &hosts::name(line.from),
+            &migration.kind,
+            &migration.name,
+            &hosts::name(migration.from),
             &to,
             &mode.unwrap_or_default(),
             &reasons.join(", but "),

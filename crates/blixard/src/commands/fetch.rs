@@ -122,75 +122,81 @@ fn failure(error: FetchError) -> anyhow::Error {
 /// Shows the progress of a fetch: as a bar on a terminal, otherwise as lines. Never returns.
 async fn show(mut progress: watch::Receiver<FetchProgress>) {
     let is_terminal = io::stderr().is_terminal();
-    let mut shown = Shown {
+    let mut display = ProgressDisplay {
         bar: None,
         rate: Rate::default(),
         line_at: None,
-        waits: None,
+        wait_reason: None,
     };
     loop {
-        let now = progress.borrow_and_update().clone();
+        let current = progress.borrow_and_update().clone();
         if is_terminal {
-            shown.on_terminal(&now)
+            display.update_bar(&current)
         } else {
-            shown.in_lines(&now)
+            display.print_line(&current)
         }
         let _ = tokio::time::timeout(UPDATE_INTERVAL, progress.changed()).await;
         tokio::time::sleep(UPDATE_INTERVAL).await;
     }
 }
 
-struct Shown {
+/// State of the bar, or of the lines, with which a fetch shows its progress.
+struct ProgressDisplay {
     bar: Option<ByteBar>,
     rate: Rate,
+    /// Time of the last line. On a terminal, the time at which the bar got the name of the share.
     line_at: Option<Instant>,
-    waits: Option<String>,
+    /// Last reason for waiting that was printed.
+    wait_reason: Option<String>,
 }
 
-impl Shown {
-    fn on_terminal(&mut self, now: &FetchProgress) {
+impl ProgressDisplay {
+    fn update_bar(&mut self, progress: &FetchProgress) {
         let bar = self
             .bar
             .get_or_insert_with(|| ByteBar::start("searching for the node", None));
-        if now.name.is_empty() {
-            bar.set_label(
-                &now.waits
-                    .as_ref()
-                    .map_or_else(String::new, |reason| format!("waiting: {reason}")),
-            );
+        if progress.name.is_empty() {
+            let label = match &progress.waits {
+                Some(reason) => format!("waiting: {reason}"),
+                None => String::new(),
+            };
+            bar.set_label(&label);
             return;
         }
+
         if self.line_at.is_none() {
             bar.remove();
-            *bar = ByteBar::start(&now.name, Some(now.total_bytes));
+            *bar = ByteBar::start(&progress.name, Some(progress.total_bytes));
             self.line_at = Some(Instant::now());
         }
-        bar.set(now.done_bytes, now.found_bytes);
-        bar.set_label(&now.waits.as_ref().map_or_else(
-            || now.name.clone(),
-            |reason| format!("{} is waiting: {reason}", now.name),
-        ));
+        bar.set(progress.done_bytes, progress.found_bytes);
+        let label = match &progress.waits {
+            Some(reason) => format!("{} is waiting: {reason}", progress.name),
+            None => progress.name.clone(),
+        };
+        bar.set_label(&label);
     }
 
-    fn in_lines(&mut self, now: &FetchProgress) {
-        if self.waits != now.waits {
-            if let Some(reason) = &now.waits {
+    fn print_line(&mut self, progress: &FetchProgress) {
+        if self.wait_reason != progress.waits {
+            if let Some(reason) = &progress.waits {
                 output::note(&output::clean(&format!("waiting: {reason}")));
             }
-            self.waits.clone_from(&now.waits);
+            self.wait_reason.clone_from(&progress.waits);
         }
-        if now.name.is_empty() || self.line_at.is_some_and(|at| at.elapsed() < LINE_INTERVAL) {
+
+        if progress.name.is_empty() || self.line_at.is_some_and(|at| at.elapsed() < LINE_INTERVAL) {
             return;
         }
         self.line_at = Some(Instant::now());
-        let rate = self.rate.update(Instant::now(), now.done_bytes);
-        output::note(&output::clean(&line(now, rate)));
+        let rate = self.rate.update(Instant::now(), progress.done_bytes);
+        output::note(&output::clean(&line(progress, rate)));
     }
 }
 
 /// Formats the progress as one line.
-fn line(now: &FetchProgress, rate: Option<u64>) -> String {
-    let left = now.total_bytes.saturating_sub(now.done_bytes);
+fn line(progress: &FetchProgress, rate: Option<u64>) -> String {
+    let left = progress.total_bytes.saturating_sub(progress.done_bytes);
     let speed = match rate {
         Some(rate) if rate > 0 => {
             format!(
@@ -203,13 +209,13 @@ fn line(now: &FetchProgress, rate: Option<u64>) -> String {
     };
     format!(
         "{}: {} of {}{speed}",
-        now.name,
-        output::bytes(now.done_bytes),
-        output::bytes(now.total_bytes)
+        progress.name,
+        output::bytes(progress.done_bytes),
+        output::bytes(progress.total_bytes)
     )
 }
 
-impl Drop for Shown {
+impl Drop for ProgressDisplay {
     fn drop(&mut self) {
         if let Some(bar) = &self.bar {
             bar.remove();

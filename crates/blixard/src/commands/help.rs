@@ -1,4 +1,4 @@
-//! Arranges the help: commands and flags stand in groups by task, with the daily ones first.
+//! Arranges the help: commands and flags stand in groups by purpose, with the daily ones first.
 
 use std::fmt::Write;
 
@@ -134,10 +134,14 @@ pub(super) fn arrange(command: Command) -> Command {
 }
 
 fn arrange_at(mut command: Command, path: &str) -> Command {
-    let names = Vec::from_iter(command.get_subcommands().map(|it| it.get_name().to_owned()));
+    let names = Vec::from_iter(
+        command
+            .get_subcommands()
+            .map(|inner| inner.get_name().to_owned()),
+    );
     for name in &names {
-        let has_short = |short: &&str| command.find_subcommand(short).is_none();
-        let short = short_name(name).filter(has_short);
+        // No alias may hide a command of the same name.
+        let short = short_name(name).filter(|short| command.find_subcommand(short).is_none());
         command = command.mut_subcommand(name, |inner| {
             let inner = arrange_at(inner, &format!("{path} {name}"));
             match short {
@@ -215,7 +219,7 @@ fn with_flag_groups(mut command: Command) -> Command {
         let long = flag.trim_end_matches('*');
         let found = command
             .get_arguments()
-            .find(|it| it.get_long() == Some(long));
+            .find(|argument| argument.get_long() == Some(long));
         let Some(id) = found.map(|argument| argument.get_id().clone()) else {
             continue;
         };

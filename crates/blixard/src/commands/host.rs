@@ -1,8 +1,8 @@
 //! `blixard host`: adds, lists, labels, drains and removes the hosts of the cluster.
 
+use anyhow::bail;
 use blixard_api::{
-    Client, ClientError, ClusterView, CordonView, FaultKind, LabelFilter, NodeState, NodeView,
-    VmView,
+    Client, ClientError, ClusterView, FaultKind, LabelFilter, NodeState, NodeView, VmView,
 };
 use blixard_core::{LabelChange, NodeId, Proposal};
 use clap::{ArgGroup, Args, Subcommand};
@@ -96,7 +96,7 @@ These labels take precedence over those in the host's configuration.")]
 #[command(group(ArgGroup::new("change").required(true).multiple(true)))]
 pub(super) struct Labelling {
     #[command(flatten)]
-    of: OfNode,
+    host: OfNode,
     /// The labels to set.
     #[arg(value_name = "KEY=VALUE", value_parser = values::label, group = "change")]
     labels: Vec<Label>,
@@ -109,7 +109,7 @@ pub(super) struct Labelling {
 #[derive(Debug, Args)]
 pub(super) struct Removal {
     #[command(flatten)]
-    of: OfNode,
+    host: OfNode,
     /// Remove the host even if it has VMs or the last copy of an image. Both are lost.
     #[arg(long)]
     force: bool,
@@ -141,13 +141,16 @@ impl MemberVerb {
                 let mut all = load(client).await?;
                 all.retain(|host| LabelFilter::all_match(&filters, &host.node.labels));
                 all.sort_by(|a, b| listing::natural_order(&a.name(), &b.name()));
-                let names = |all: &Vec<Host>| all.iter().map(Host::name).collect();
-                output.show(&all, |all| table(all).render(), names)
+                output.show(
+                    &all,
+                    |all| table(all).render(),
+                    |all| all.iter().map(Host::name).collect(),
+                )
             }
-            Self::Show(of) => show(client, of).await,
+            Self::Show(host) => show(client, host).await,
             Self::Drain(drain) => drain.run(client).await,
-            Self::Cordon(of) => of.cordon(client).await,
-            Self::Uncordon(of) => of.uncordon(client).await,
+            Self::Cordon(host) => host.cordon(client).await,
+            Self::Uncordon(host) => host.uncordon(client).await,
             Self::Label(labelling) => labelling.run(client).await,
             Self::Remove(removal) => removal.run(client).await,
         }
@@ -168,27 +171,26 @@ async fn cluster(client: &Client) -> Result<ClusterView, ClientError> {
 async fn load(client: &Client) -> anyhow::Result<Vec<Host>> {
     let (cluster, cordons) = tokio::try_join!(cluster(client), status::cordons(client))?;
     hosts::update(&cluster.nodes);
-    let host = |node: NodeView| {
-        let cordon = cordons.iter().find(|it| it.node == node.id);
-        Host {
+
+    let mut all = Vec::new();
+    for node in cluster.nodes {
+        let cordon = cordons.iter().find(|cordon| cordon.node == node.id);
+        all.push(Host {
             node,
             is_cordoned: cordon.is_some(),
-            is_draining: cordon.is_some_and(|it: &CordonView| it.is_draining),
-        }
-    };
-    Ok(cluster.nodes.into_iter().map(host).collect())
+            is_draining: cordon.is_some_and(|cordon| cordon.is_draining),
+        });
+    }
+    Ok(all)
 }
 
 async fn load_one(client: &Client, id: NodeId) -> anyhow::Result<Host> {
-    let found = load(client).await?.into_iter().find(|it| it.node.id == id);
-    let missing = || {
-        Failure::new(
-            Exit::NotFound,
-            format!("there is no node {id} in the cluster"),
-        )
-        .next_step("see `blixard host list`")
+    let all = load(client).await?;
+    let Some(host) = all.into_iter().find(|host| host.node.id == id) else {
+        let text = format!("there is no node {id} in the cluster");
+        bail!(Failure::new(Exit::NotFound, text).next_step("see `blixard host list`"));
     };
-    Ok(found.ok_or_else(missing)?)
+    Ok(host)
 }
 
 impl Host {
@@ -233,21 +235,26 @@ fn table(all: &[Host]) -> Table {
     table
 }
 
-async fn show(client: &Client, of: OfNode) -> anyhow::Result<()> {
-    let host = load_one(client, of.node).await?;
+async fn show(client: &Client, OfNode { node, output }: OfNode) -> anyhow::Result<()> {
+    let host = load_one(client, node).await?;
     let mut vms = Vec::new();
-    if of.output.is_table() {
+    if output.is_table() {
         vms = listing::sorted(client.vms(true).await?, |vm| vm.name.as_str());
-        vms.retain(|vm| vm.node == Some(of.node));
+        vms.retain(|vm| vm.node == Some(node));
     }
-    of.output
-        .show(&host, |host| details(host, &vms), |host| vec![host.name()])
+    output.show(&host, |host| details(host, &vms), |host| vec![host.name()])
+}
+
+fn reserved(used_mib: u64, capacity_mib: u64) -> String {
+    format!("{} reserved", status::share(used_mib, capacity_mib))
 }
 
 fn details(host: &Host, vms: &[VmView]) -> String {
     let node = &host.node;
-    let reserved = |used, capacity| format!("{} reserved", status::share(used, capacity));
-    let lacking = node.hypervisor.iter().flat_map(|it| &it.lacking);
+    let lacking = node
+        .hypervisor
+        .iter()
+        .flat_map(|hypervisor| &hypervisor.lacking);
     let mut table = Table::of_pairs();
     for (name, value) in [
         ("name", node.name.clone().unwrap_or_default()),
@@ -290,27 +297,26 @@ impl Labelling {
         change.set = self
             .labels
             .into_iter()
-            .map(|it| (it.key, it.value))
+            .map(|label| (label.key, label.value))
             .collect();
         change.unset = self.unset.into_iter().collect();
-        client.label_node(self.of.node, &change).await?;
+        let OfNode { node, output } = self.host;
+        client.label_node(node, &change).await?;
 
-        let host = load_one(client, self.of.node).await?;
-        let text = |host: &Host| match host.labels() {
-            labels if labels.is_empty() => format!("node {} has no labels\n", host.node.id),
-            labels => format!(
-                "node {} has the labels {}\n",
-                host.node.id,
-                output::clean(&labels)
-            ),
+        let host = load_one(client, node).await?;
+        let labels = host.labels();
+        let text = if labels.is_empty() {
+            format!("node {node} has no labels\n")
+        } else {
+            format!("node {node} has the labels {}\n", output::clean(&labels))
         };
-        self.of.output.show(&host, text, |host| vec![host.name()])
+        output.show(&host, |_| text, |host| vec![host.name()])
     }
 }
 
 impl Removal {
     pub(super) async fn run(self, client: &Client) -> anyhow::Result<()> {
-        let OfNode { node, output } = self.of;
+        let OfNode { node, output } = self.host;
         confirm_removal(client, node, self.force, self.confirmation).await?;
         client.remove_node(node, self.force).await?;
         output.show(
@@ -321,7 +327,7 @@ impl Removal {
     }
 }
 
-/// Names what the removal of a node ends or gives up, and asks if that is anything.
+/// Names the data and the protections that the removal of a node loses, and asks for confirmation if there are any.
 pub(super) async fn confirm_removal(
     client: &Client,
     node: NodeId,

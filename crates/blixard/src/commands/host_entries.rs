@@ -11,28 +11,28 @@ use super::vm::retry::patiently;
 use crate::failure::Failure;
 use crate::support::hosts;
 
-/// Something that one host has under a name.
+/// A pool or device, which one host has under a name.
 pub(super) trait HostEntry:
     Clone + PartialEq + JsonSchema + Serialize + DeserializeOwned
 {
-    /// Word for one such thing in messages.
+    /// Word for this kind of entry in messages.
     const NOUN: &str;
-    /// Most of them on one host.
+    /// Most entries of this kind on one host.
     const PER_HOST_MAX: usize;
 
-    /// Returns how many of them a node has now.
+    /// Returns the number of such entries that a node has now.
     async fn count(client: &Client, node: NodeId) -> anyhow::Result<usize>;
 
     /// Returns true if two entries of one host mean the same folder or device.
     fn is_same_as(&self, other: &Self) -> bool;
 
-    /// Returns its name and its host.
+    /// Returns the entry's name and its host.
     fn key(&self) -> (&str, &str);
 
-    /// Returns what a host has under a name now. The answer names the host in the same way.
+    /// Returns the entry that a host has under a name now. The answer spells the host as `host` does.
     async fn read(client: &Client, name: &str, host: &str) -> anyhow::Result<Option<Self>>;
 
-    /// Returns true if it describes what a host has.
+    /// Returns true if this entry describes the entry that a host has.
     fn describes(&self, present: &Self) -> bool;
 
     async fn write(&self, client: &Client, dry_run: bool) -> anyhow::Result<()>;
@@ -102,13 +102,14 @@ impl HostEntry for PoolEntry {
         let pools = patiently(client, async |client| client.pools().await).await?;
         let found = pools
             .into_iter()
-            .find(|it| it.node == node && it.name.as_str() == name);
-        Ok(found.and_then(|it| {
-            Some(Self {
-                name: it.name,
-                host: host.to_owned(),
-                path: it.path?,
-            })
+            .find(|pool| pool.node == node && pool.name.as_str() == name);
+        let Some(pool) = found else {
+            return Ok(None);
+        };
+        Ok(pool.path.map(|path| Self {
+            name: pool.name,
+            host: host.to_owned(),
+            path,
         }))
     }
 
@@ -141,8 +142,10 @@ impl HostEntry for DeviceEntry {
 
     async fn count(client: &Client, node: NodeId) -> anyhow::Result<usize> {
         let devices = patiently(client, async |client| client.devices().await).await?;
-        let nodes = devices.iter().map(|device| device.definition.node);
-        Ok(nodes.filter(|own| *own == node).count())
+        let on_node = devices
+            .iter()
+            .filter(|device| device.definition.node == node);
+        Ok(on_node.count())
     }
 
     fn is_same_as(&self, other: &Self) -> bool {
@@ -161,14 +164,14 @@ impl HostEntry for DeviceEntry {
         let everywhere = client.clone().in_project(None);
         let devices = patiently(&everywhere, async |client| client.devices().await).await?;
         let mut definitions = devices.into_iter().map(|view| view.definition);
-        let found = definitions.find(|it| it.node == node && it.name.as_str() == name);
-        Ok(found.map(|it| Self {
-            name: it.name,
+        let found = definitions.find(|device| device.node == node && device.name.as_str() == name);
+        Ok(found.map(|device| Self {
+            name: device.name,
             host: host.to_owned(),
-            usb: it.usb,
-            serial: it.serial,
-            port: it.port,
-            pci: it.pci,
+            usb: device.usb,
+            serial: device.serial,
+            port: device.port,
+            pci: device.pci,
         }))
     }
 

@@ -1,4 +1,4 @@
-//! `blixard image`: the images that vms boot from.
+//! `blixard image`: the images that VMs boot from.
 
 mod cache;
 pub(super) mod dashboard;
@@ -230,46 +230,107 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Import(import) => import::run(node, import).await,
         Verb::Search { word, output } => library::search(word.as_deref(), output).await,
         Verb::List { output } => {
-            let names = |images: &Vec<ImageView>| images.iter().map(|image| image.name.clone()).collect();
             let images = node.ask(async |client| Ok(client.images().await?)).await?;
             let images = listing::sorted(images, |image| image.name.as_str());
-            output.show(&images, |images| images_text(images), names)
+            output.show(
+                &images,
+                |images| images_text(images),
+                |images| images.iter().map(|image| image.name.clone()).collect(),
+            )
         }
         Verb::Show { name, output } => {
-            node.ask(async |client| output.show(&client.image(&name).await?, image_text, name_of)).await
+            node.ask(async |client| output.show(&client.image(&name).await?, image_text, name_of))
+                .await
         }
-        Verb::Fetch { name, node: target, deadline, output } => {
+        Verb::Fetch {
+            name,
+            node: target,
+            deadline,
+            output,
+        } => {
             node.ask(async |client| {
                 let target = client.fetch_image(&name, target, deadline).await?;
                 let answer = serde_json::json!({ "image": name, "node": target });
-                let text =
-                    format!("node {target} fetches image {name}, unless it has a copy; see `blixard transfer list`\n");
+                let text = format!(
+                    "node {target} fetches image {name}, unless it has a copy; \
+                     see `blixard transfer list`\n"
+                );
                 output.show(&answer, |_| text, |_| vec![name.clone()])
             })
             .await
         }
-        Verb::Cache { node: shown, output } => node.ask(async |client| cache::show(client, shown, output).await).await,
-        Verb::Explain { name, output } => node.ask(async |client| explain::show(client, &name, output).await).await,
-        Verb::Pin(OnNode { name, node: target, output }) => {
-            node.ask(async |client| cache::pin(client, &name, target, true, output).await).await
+        Verb::Cache {
+            node: shown,
+            output,
+        } => {
+            node.ask(async |client| cache::show(client, shown, output).await)
+                .await
         }
-        Verb::Unpin(OnNode { name, node: target, output }) => {
-            node.ask(async |client| cache::pin(client, &name, target, false, output).await).await
+        Verb::Explain { name, output } => {
+            node.ask(async |client| explain::show(client, &name, output).await)
+                .await
         }
-        Verb::Verify { name, node: target, output } => {
-            node.ask(async |client| cache::verify(client, &name, target, output).await).await
+        Verb::Pin(OnNode {
+            name,
+            node: target,
+            output,
+        }) => {
+            node.ask(async |client| cache::pin(client, &name, target, true, output).await)
+                .await
         }
-        Verb::Gc { node: target, output } => {
-            node.ask(async |client| cache::collect(client, target, output).await).await
+        Verb::Unpin(OnNode {
+            name,
+            node: target,
+            output,
+        }) => {
+            node.ask(async |client| cache::pin(client, &name, target, false, output).await)
+                .await
         }
-        Verb::Delete { names, confirmation, output } => {
-            node.ask(async |client| listing::for_each(&names, async |name| delete(client, name, confirmation, output).await).await).await
+        Verb::Verify {
+            name,
+            node: target,
+            output,
+        } => {
+            node.ask(async |client| cache::verify(client, &name, target, output).await)
+                .await
         }
-        Verb::Export { name, part, file, output, confirmation } => {
+        Verb::Gc {
+            node: target,
+            output,
+        } => {
+            node.ask(async |client| cache::collect(client, target, output).await)
+                .await
+        }
+        Verb::Delete {
+            names,
+            confirmation,
+            output,
+        } => {
+            node.ask(async |client| {
+                listing::for_each(&names, async |name| {
+                    delete(client, name, confirmation, output).await
+                })
+                .await
+            })
+            .await
+        }
+        Verb::Export {
+            name,
+            part,
+            file,
+            output,
+            confirmation,
+        } => {
             let (file, output) = output.with(file)?;
             let file = file.context("name the file to write")?;
-            let target = if files::is_stdio(&file) { file.clone() } else { replacement::named_file(&file, confirmation).await? };
-            let bytes = node.ask(async |client| export(client, &name, part, &target).await).await?;
+            let target = if files::is_stdio(&file) {
+                file.clone()
+            } else {
+                replacement::named_file(&file, confirmation).await?
+            };
+            let bytes = node
+                .ask(async |client| export(client, &name, part, &target).await)
+                .await?;
             output.show_written(&file, bytes)
         }
     }
@@ -303,22 +364,20 @@ async fn export(
 ) -> anyhow::Result<u64> {
     let image = client.image(name).await?;
     let parts = parts(&image.manifest);
-    let words = || output::list(parts.iter().map(|(part, _)| part.word()));
+    let part_words = output::list(parts.iter().map(|(part, _)| part.word()));
     let (part, content) = match (part, parts.as_slice()) {
         (None, [only]) => *only,
         (None, _) => {
             bail!(Failure::usage(format!(
-                "image {name} has several parts: choose one with --part ({})",
-                words()
+                "image {name} has several parts: choose one with --part ({part_words})"
             )))
         }
         (Some(part), parts) => match parts.iter().find(|(known, _)| *known == part) {
             Some(found) => *found,
             None => {
                 let message = format!(
-                    "image {name} has no part {}: it has {}",
-                    part.word(),
-                    words()
+                    "image {name} has no part {}: it has {part_words}",
+                    part.word()
                 );
                 bail!(Failure::new(Exit::NotFound, message));
             }
@@ -363,12 +422,14 @@ fn parts(manifest: &Manifest) -> Vec<(PartName, Part)> {
             root,
             ..
         } => {
-            let initrd = initrd.map(|initrd| (PartName::Initrd, initrd));
-            let root = root.map(|root| (PartName::Root, root.part));
-            [Some((PartName::Kernel, *kernel)), initrd, root]
-                .into_iter()
-                .flatten()
-                .collect()
+            let mut parts = vec![(PartName::Kernel, *kernel)];
+            if let Some(initrd) = initrd {
+                parts.push((PartName::Initrd, *initrd));
+            }
+            if let Some(root) = root {
+                parts.push((PartName::Root, root.part));
+            }
+            parts
         }
     }
 }
@@ -400,11 +461,16 @@ pub(super) fn kind_word(kind: ImageKind) -> &'static str {
 
 /// Returns the nodes that store an image, and marks those that are unreachable.
 fn holders(image: &ImageView) -> Vec<String> {
-    let marked = |node: &NodeId| match image.unreachable.contains(node) {
-        true => format!("{} (unreachable)", hosts::name(*node)),
-        false => hosts::name(*node),
-    };
-    image.holders.iter().map(marked).collect()
+    let mut names = Vec::new();
+    for node in &image.holders {
+        let name = hosts::name(*node);
+        if image.unreachable.contains(node) {
+            names.push(format!("{name} (unreachable)"));
+        } else {
+            names.push(name);
+        }
+    }
+    names
 }
 
 fn images_text(images: &[ImageView]) -> String {
@@ -438,11 +504,14 @@ fn images_text(images: &[ImageView]) -> String {
     table.render()
 }
 
+fn list_or_none(names: &[String]) -> String {
+    if names.is_empty() {
+        return "none".to_owned();
+    }
+    output::list(names)
+}
+
 fn image_text(image: &ImageView) -> String {
-    let nodes = |nodes: &[String]| match nodes {
-        [] => "none".to_owned(),
-        nodes => output::list(nodes),
-    };
     let wanted: Vec<String> = image.wanted.iter().copied().map(hosts::name).collect();
     let mut table = Table::of_pairs();
     table.row([&"name", &image.name]);
@@ -474,8 +543,8 @@ fn image_text(image: &ImageView) -> String {
     if let Manifest::Kernel { cmdline, .. } = &image.manifest {
         table.row([&"command line", cmdline]);
     }
-    table.row([&"held by", &nodes(&holders(image))]);
-    table.row([&"fetched by", &nodes(&wanted)]);
+    table.row([&"held by", &list_or_none(&holders(image))]);
+    table.row([&"fetched by", &list_or_none(&wanted)]);
     table.row([&"used by", &output::list(&image.used_by)]);
     if let Some(boot) = &image.boot {
         let ranges = if boot.places == 1 {

@@ -35,7 +35,10 @@ pub(super) async fn run(node: NodeAddress, arguments: Inventory) -> anyhow::Resu
         .await?;
     vms.retain(|vm| !vm.desired.deleting);
 
-    let shared = json!({ "ansible_user": ssh::USER, "ansible_ssh_common_args": format!("-F {}", config::write(&node)?) });
+    let shared = json!({
+        "ansible_user": ssh::USER,
+        "ansible_ssh_common_args": format!("-F {}", config::write(&node)?),
+    });
     let text = if arguments.list {
         serde_json::to_string_pretty(&for_script(&vms, shared))? + "\n"
     } else {
@@ -44,18 +47,16 @@ pub(super) async fn run(node: NodeAddress, arguments: Inventory) -> anyhow::Resu
     output::print(text.as_bytes())
 }
 
+/// Returns a map in which each host has no variables.
+fn hosts_without_variables(names: BTreeSet<&str>) -> Value {
+    let hosts = names.into_iter().map(|name| (name.to_owned(), json!({})));
+    Value::Object(hosts.collect())
+}
+
 fn for_file(vms: &[VmView], shared: Value) -> Value {
-    let hosts = |names: BTreeSet<&str>| {
-        Value::Object(
-            names
-                .into_iter()
-                .map(|name| (name.to_owned(), json!({})))
-                .collect(),
-        )
-    };
     let mut inventory: BTreeMap<String, Value> = groups(vms)
         .into_iter()
-        .map(|(group, names)| (group, json!({ "hosts": hosts(names) })))
+        .map(|(group, names)| (group, json!({ "hosts": hosts_without_variables(names) })))
         .collect();
     inventory.insert(
         "blixard".to_owned(),
@@ -80,8 +81,16 @@ fn for_script(vms: &[VmView], shared: Value) -> Value {
 
 /// Returns the variables of each host.
 fn variables(vms: &[VmView]) -> BTreeMap<&str, Value> {
-    let of = |vm: &VmView| json!({ "ansible_host": format!("{}{DOMAIN}", vm.name), "blixard_image": vm.image, "blixard_node": vm.node });
-    vms.iter().map(|vm| (vm.name.as_str(), of(vm))).collect()
+    let mut hosts = BTreeMap::new();
+    for vm in vms {
+        let variables = json!({
+            "ansible_host": format!("{}{DOMAIN}", vm.name),
+            "blixard_image": vm.image,
+            "blixard_node": vm.node,
+        });
+        hosts.insert(vm.name.as_str(), variables);
+    }
+    hosts
 }
 
 /// Returns the hosts of each group.

@@ -33,27 +33,38 @@ enum Reason {
     Unreachable,
 }
 
+impl Hold {
+    /// Returns the reason for which a node prevents a level, if there is one.
+    fn of(node: &NodeView, level: FeatureLevel) -> Option<Self> {
+        let reason = match (level.obstacle(&node.version, &node.labels), node.state) {
+            (Some(LevelObstacle::Version), _) => Reason::Version,
+            (Some(LevelObstacle::Label), _) => Reason::Label,
+            (None, NodeState::Unreachable | NodeState::Joining) => Reason::Unreachable,
+            (None, NodeState::Ready | NodeState::Unknown) => return None,
+        };
+        Some(Self {
+            node: node.id,
+            reason,
+        })
+    }
+}
+
 impl LevelStatus {
     pub(super) fn new(LevelView { level }: LevelView, cluster: &ClusterView) -> Self {
         let next = FeatureLevel::try_from(level)
             .ok()
             .and_then(FeatureLevel::next);
-        let hold = |node: &NodeView| {
-            let reason = match (next?.obstacle(&node.version, &node.labels), node.state) {
-                (Some(LevelObstacle::Version), _) => Reason::Version,
-                (Some(LevelObstacle::Label), _) => Reason::Label,
-                (None, NodeState::Unreachable | NodeState::Joining) => Reason::Unreachable,
-                (None, NodeState::Ready | NodeState::Unknown) => return None,
-            };
-            Some(Hold {
-                node: node.id,
-                reason,
-            })
+        let held_back_by = match next {
+            Some(next) => {
+                let nodes = cluster.nodes.iter();
+                nodes.filter_map(|node| Hold::of(node, next)).collect()
+            }
+            None => Vec::new(),
         };
         Self {
             level,
             next,
-            held_back_by: cluster.nodes.iter().filter_map(hold).collect(),
+            held_back_by,
         }
     }
 
@@ -100,23 +111,20 @@ impl LevelStatus {
     pub(super) fn way_back(&self) -> Option<String> {
         let level = self.level;
         let next = self.next?;
-        Some(
-            if self
-                .held_back_by
-                .iter()
-                .any(|hold| hold.reason == Reason::Label)
-            {
-                format!(
-                    "Nodes can return to their old version until the feature level rises to {next}.\n\
+        let is_held_by_label = self
+            .held_back_by
+            .iter()
+            .any(|hold| hold.reason == Reason::Label);
+        if is_held_by_label {
+            return Some(format!(
+                "Nodes can return to their old version until the feature level rises to {next}.\n\
                  To let it rise, remove the label {LEVEL_LABEL} and restart its node.\n"
-                )
-            } else {
-                format!(
-                    "After the last node, the feature level rises to {next}, and no node can go back.\n\
-                 To postpone that, start one node with the label {LEVEL_LABEL}={level}.\n"
-                )
-            },
-        )
+            ));
+        }
+        Some(format!(
+            "After the last node, the feature level rises to {next}, and no node can go back.\n\
+             To postpone that, start one node with the label {LEVEL_LABEL}={level}.\n"
+        ))
     }
 }
 

@@ -131,9 +131,10 @@ struct Explained {
 }
 
 fn destination(text: &str) -> Result<(VmName, Option<Ports>), String> {
-    let (name, ports) = text
-        .split_once(':')
-        .map_or((text, None), |(name, ports)| (name, Some(ports)));
+    let (name, ports) = match text.split_once(':') {
+        Some((name, ports)) => (name, Some(ports)),
+        None => (text, None),
+    };
     let name = name
         .trim_end_matches(".internal")
         .parse::<VmName>()
@@ -245,10 +246,8 @@ async fn explain(
 ) -> anyhow::Result<Explained> {
     let mut reach = client.reach(from, to, ports).await?;
     let mut path = None;
-    if let Some((from, to)) = reach
-        .from_node
-        .zip(reach.to_node)
-        .filter(|(from, to)| from != to)
+    if let (Some(from), Some(to)) = (reach.from_node, reach.to_node)
+        && from != to
     {
         match client.ping(to, Some(from)).await {
             Ok(ping) => {
@@ -272,7 +271,10 @@ async fn explain(
 
     // A host without a router gives its guests the user-mode network, whatever the state says.
     for (name, node) in [(from, reach.from_node), (to, reach.to_node)] {
-        let Some(node) = node.filter(|_| reach.is_allowed) else {
+        if !reach.is_allowed {
+            break;
+        }
+        let Some(node) = node else {
             continue;
         };
         let router = client.router(Some(node)).await?;
@@ -290,23 +292,25 @@ async fn explain(
     Ok(Explained { reach, path })
 }
 
+/// Names a VM with its address and its node, as far as it has them.
+fn vm_text(name: &VmName, address: Option<Ipv4Addr>, node: Option<NodeId>) -> String {
+    let mut text = name.to_string();
+    if let Some(address) = address {
+        text += &format!(" at {address}");
+    }
+    if let Some(node) = node {
+        text += &format!(" on node {node}");
+    }
+    text
+}
+
 fn text(Explained { reach, path }: &Explained) -> String {
-    let place = |name: &VmName, address: Option<Ipv4Addr>, node: Option<NodeId>| {
-        let address = address
-            .map(|address| format!(" at {address}"))
-            .unwrap_or_default();
-        format!(
-            "{name}{address}{}",
-            node.map(|node| format!(" on node {node}"))
-                .unwrap_or_default()
-        )
-    };
     let mut table = Table::of_pairs();
     table.row([
         &"from",
-        &place(&reach.from, reach.from_address, reach.from_node),
+        &vm_text(&reach.from, reach.from_address, reach.from_node),
     ]);
-    table.row([&"to", &place(&reach.to, reach.to_address, reach.to_node)]);
+    table.row([&"to", &vm_text(&reach.to, reach.to_address, reach.to_node)]);
     for (name, value) in [("path", path), ("next", &reach.advice)] {
         if let Some(value) = value {
             table.row([&name, value]);

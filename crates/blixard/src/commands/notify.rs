@@ -101,12 +101,11 @@ fn one_of<T: Copy + Send + Sync + 'static, const N: usize>(
     all: [T; N],
     word: fn(T) -> &'static str,
 ) -> impl TypedValueParser<Value = T> {
-    let find = move |text: String| {
+    PossibleValuesParser::new(all.map(word)).try_map(move |text: String| {
         all.into_iter()
             .find(|value| word(*value) == text)
             .ok_or("unknown value")
-    };
-    PossibleValuesParser::new(all.map(word)).try_map(find)
+    })
 }
 
 /// Returns the URL itself, or for `-` the one at standard input.
@@ -175,7 +174,10 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             name,
             output,
         } => {
-            let name = name.map_or_else(|| kind.word().parse(), Ok)?;
+            let name = match name {
+                Some(name) => name,
+                None => kind.word().parse()?,
+            };
             let topics = if on.is_empty() {
                 Topic::ALL.into()
             } else {
@@ -187,16 +189,19 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
                 .add_recipient(&name, &Recipient { kind, url, topics })
                 .await?;
 
-            let format = format
-                .map(|format| format!(" with --format {}", format.word()))
-                .unwrap_or_default();
+            let format = match format {
+                Some(format) => format!(" with --format {}", format.word()),
+                None => String::new(),
+            };
             let text = format!(
                 "added recipient {name}{format}; `blixard notify test {name}` sends it a test\n"
             );
             output.show(&json!({ "added": name }), |_| text, |_| vec![&name])
         }
         Verb::List { output } => {
-            let recipients = listing::sorted(client.recipients().await?, |it| it.name.as_str());
+            let recipients = listing::sorted(client.recipients().await?, |recipient| {
+                recipient.name.as_str()
+            });
             if recipients.is_empty() && output.is_table() {
                 return output::print(b"no recipients: add one with `blixard notify add`\n");
             }
@@ -238,17 +243,21 @@ async fn test(client: &Client, name: Option<RecipientName>, output: Output) -> a
                 .next_step("add one with `blixard notify add`")
         );
     }
+
+    // The caller reports the last error, which also decides the exit code.
     let mut accepted = Vec::new();
-    let mut failure = None::<anyhow::Error>;
+    let mut last_error = None::<anyhow::Error>;
     for name in names {
         match test_one(client, &name).await {
             Ok(()) => accepted.push(name),
-            Err(error) => failure
-                .replace(error.into())
-                .iter()
-                .for_each(|earlier| output::report(earlier, None)),
+            Err(error) => {
+                if let Some(earlier) = last_error.replace(error.into()) {
+                    output::report(&earlier, None);
+                }
+            }
         }
     }
+
     let text = accepted
         .iter()
         .map(|name| format!("the server of {name} has accepted the test\n"))
@@ -258,7 +267,10 @@ async fn test(client: &Client, name: Option<RecipientName>, output: Output) -> a
         |_| text,
         |_| accepted.clone(),
     )?;
-    failure.map_or(Ok(()), Err)
+    match last_error {
+        Some(error) => Err(error),
+        None => Ok(()),
+    }
 }
 
 /// Tests a recipient, and waits for as long as the leader waits for its server.
@@ -267,7 +279,8 @@ async fn test_one(client: &Client, name: &RecipientName) -> Result<(), ClientErr
     loop {
         match client.test_recipient(name).await {
             Err(ClientError::Fault(fault)) if fault.kind == FaultKind::Unknown => {
-                if !std::mem::replace(&mut is_noted, true) {
+                if !is_noted {
+                    is_noted = true;
                     output::note(&output::clean(&fault.message));
                 }
                 tokio::time::sleep(TEST_POLL_WAIT).await;
@@ -302,13 +315,12 @@ fn table(recipients: &[RecipientView]) -> Table {
         } else {
             output::list(words)
         };
-        let format = format
-            .as_ref()
-            .filter(|format| *format != WebhookFormat::Json.word());
-        let kind = format.map_or_else(
-            || kind.word().to_owned(),
-            |format| format!("{} ({format})", kind.word()),
-        );
+        let kind = match format {
+            Some(format) if format != WebhookFormat::Json.word() => {
+                format!("{} ({format})", kind.word())
+            }
+            _ => kind.word().to_owned(),
+        };
         table.row([
             name,
             &kind,

@@ -133,9 +133,8 @@ fn text(peers: &[PeerView]) -> String {
         let since = peer.path_since.map(output::age).unwrap_or_default();
         let round_trip = peer.round_trip_us.map(milliseconds).unwrap_or_default();
         let loss = peer.lost_permille.map(percent).unwrap_or_default();
-        let rate = |bytes_per_s| output::bytes(bytes_per_s) + "/s";
-        let sent = rate(peer.sent_bytes_per_s);
-        let received = rate(peer.received_bytes_per_s);
+        let sent = output::bytes(peer.sent_bytes_per_s) + "/s";
+        let received = output::bytes(peer.received_bytes_per_s) + "/s";
         let content = output::bytes(peer.content_bytes);
         let reasons: Vec<&str> = peer
             .path_reason
@@ -167,14 +166,7 @@ fn path(peer: &PeerView) -> String {
     match &peer.via[..] {
         [] => path_name(peer.path),
         [node] => format!("via node {node}"),
-        nodes => format!(
-            "via nodes {}",
-            nodes
-                .iter()
-                .map(NodeId::to_string)
-                .collect::<Vec<_>>()
-                .join(", ")
-        ),
+        nodes => format!("via nodes {}", output::list(nodes)),
     }
 }
 

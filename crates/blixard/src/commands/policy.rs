@@ -14,8 +14,8 @@ use crate::support::output::{self, Output, Table};
 use crate::support::values::{self, Label};
 use crate::support::{listing, protections};
 
-/// Most tries to change a policy that other clients change at the same time.
-const TRIES_MAX: usize = 10;
+/// Most attempts to change a policy that other clients change at the same time.
+const ATTEMPTS_MAX: usize = 10;
 
 /// Commands of `blixard policy`.
 #[derive(Debug, Subcommand)]
@@ -103,10 +103,16 @@ impl Unset {
 }
 
 impl Definition {
-    /// Returns the labels that the flags select, unless they leave those of a policy as they are.
+    /// Returns the labels that the flags select. `None` leaves the labels of a policy as they are.
     fn selection(&self) -> Option<BTreeMap<String, String>> {
-        let pair = |label: &Label| (label.key.clone(), label.value.clone());
-        (self.all || !self.labels.is_empty()).then(|| self.labels.iter().map(pair).collect())
+        if !self.all && self.labels.is_empty() {
+            return None;
+        }
+        let pairs = self
+            .labels
+            .iter()
+            .map(|label| (label.key.clone(), label.value.clone()));
+        Some(pairs.collect())
     }
 
     async fn add(&self, client: &Client) -> anyhow::Result<PolicyView> {
@@ -120,7 +126,7 @@ impl Definition {
         Ok(client.put_policy(&request).await?)
     }
 
-    /// Applies the flags to the present policy, and again if another client has changed that meanwhile.
+    /// Applies the flags to the present policy, and again if another client has changed the policy meanwhile.
     async fn set(
         &self,
         client: &Client,
@@ -128,11 +134,13 @@ impl Definition {
         confirmation: Confirmation,
     ) -> anyhow::Result<PolicyView> {
         self.settings.note_zones();
-        let mut tries = 1;
+        let mut attempts = 1;
         loop {
             let read = client.policy(&self.name).await?;
             let mut policy = read.definition;
-            unset.iter().for_each(|setting| setting.reset(&mut policy));
+            for setting in unset {
+                setting.reset(&mut policy);
+            }
             policy.labels = self.selection().unwrap_or(policy.labels);
             self.settings.edit_policy(&mut policy)?;
 
@@ -143,8 +151,10 @@ impl Definition {
             let mut request = PutPolicy::new(policy);
             request.revision = Some(read.revision);
             match client.put_policy(&request).await {
-                Err(error) if error.code() == ErrorCode::StaleRevision && tries < TRIES_MAX => {
-                    tries += 1;
+                Err(error)
+                    if error.code() == ErrorCode::StaleRevision && attempts < ATTEMPTS_MAX =>
+                {
+                    attempts += 1;
                 }
                 written => return Ok(written?),
             }
@@ -163,11 +173,11 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             show(&definition.set(client, &unset, confirmation).await?, definition.output)
         }
         Verb::List(output) => {
-            let views = listing::sorted(client.policies().await?, |it| it.definition.name.as_str());
+            let views = listing::sorted(client.policies().await?, |view| view.definition.name.as_str());
             output.show(
                 &views,
                 |views| table(views).render(),
-                |views| views.iter().map(|it| it.definition.name.clone()).collect(),
+                |views| views.iter().map(|view| view.definition.name.clone()).collect(),
             )
         }
         Verb::Show { name, output } => show(&client.policy(&name).await?, output),
@@ -179,10 +189,10 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
 
             let delete = async |name: &PolicyName| {
                 client.delete_policy(name).await?;
-                let text = |_: &_| {
-                    format!("policy {name} is deleted; the replicas, backups and snapshots that exist stay\n")
-                };
-                output.show(name, text, |_| vec![name])
+                let text = format!(
+                    "policy {name} is deleted; the replicas, backups and snapshots that exist stay\n"
+                );
+                output.show(name, |_| text, |_| vec![name])
             };
             listing::for_each(&names, delete).await
         }

@@ -99,12 +99,14 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         }
         Verb::List { host, output } => {
             let mut pools = client.pools().await?;
-            pools.retain(|it| host.is_none_or(|host| it.node == host));
+            if let Some(host) = host {
+                pools.retain(|pool| pool.node == host);
+            }
             POOLS.list(&pools, output)
         }
         Verb::Show { name, output } => {
             let mut pools = client.pools().await?;
-            pools.retain(|it| it.name == name);
+            pools.retain(|pool| pool.name == name);
             if pools.is_empty() {
                 return Err(POOLS.missing(name.as_str()).into());
             }
@@ -125,10 +127,8 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
                     confirmation.ask(&question).await?;
                 }
                 client.delete_pool(host, &name, force).await?;
-                let text = |_: &PoolName| {
-                    format!("pool {name} is removed from node {host}; its folder stays\n")
-                };
-                output.show(&name, text, |_| vec![&name])
+                let text = format!("pool {name} is removed from node {host}; its folder stays\n");
+                output.show(&name, |_| text, |_| vec![&name])
             };
             listing::for_each(names, remove).await
         }
@@ -148,14 +148,13 @@ async fn add(
     if let Some(warning) = &view.warning {
         output::note(&format!("warning: {}", output::clean(warning)));
     }
-    let text = |view: &PoolView| {
-        let size = output::mebibytes(view.size_mib);
-        let found = view.found.as_ref().map(describe_found).unwrap_or_default();
-        format!(
-            "node {host} has pool {name} with {size}. Put a disk into it: `--pool {name}`\n{found}"
-        )
-    };
-    output.show(&view, text, |_| vec![name])
+
+    let size = output::mebibytes(view.size_mib);
+    let found = view.found.as_ref().map(describe_found).unwrap_or_default();
+    let text = format!(
+        "node {host} has pool {name} with {size}. Put a disk into it: `--pool {name}`\n{found}"
+    );
+    output.show(&view, |_| text, |_| vec![name])
 }
 
 fn describe_found(found: &blixard_api::FoundDisks) -> String {
@@ -186,7 +185,10 @@ fn table(views: &[PoolView]) -> Table {
     for view in views {
         let [reserved, allocatable] =
             [view.reserved_mib, view.allocatable_mib].map(output::mebibytes);
-        let state = view.problem.as_ref().map(|it| format!("unavailable: {it}"));
+        let state = match &view.problem {
+            Some(problem) => format!("unavailable: {problem}"),
+            None => "ok".to_owned(),
+        };
         table.row([
             &view.name,
             &hosts::name(view.node),
@@ -194,7 +196,7 @@ fn table(views: &[PoolView]) -> Table {
             &output::list(view.free_mib.map(output::mebibytes)),
             &format!("{reserved} of {allocatable}"),
             &view.path.as_deref().unwrap_or("data directory"),
-            &state.as_deref().unwrap_or("ok"),
+            &state,
         ]);
     }
     table
@@ -209,10 +211,10 @@ pub(super) fn disk_text(view: &DiskPoolView) -> String {
 }
 
 fn move_text(view: &PoolMoveView) -> String {
-    let from = view
-        .from
-        .as_ref()
-        .map_or("a removed pool", PoolName::as_str);
+    let from = match &view.from {
+        Some(pool) => pool.as_str(),
+        None => "a removed pool",
+    };
     let progress = match (&view.failure, view.percent) {
         (Some(failure), _) => failure.clone(),
         (None, Some(percent)) => format!("{percent} % moved"),

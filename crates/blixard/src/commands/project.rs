@@ -166,17 +166,24 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         }
         Verb::Set { definition, unset } => {
             let mut project = client.project(&definition.name).await?.definition;
-            unset
-                .iter()
-                .for_each(|property| property.unset(&mut project));
+            for property in unset {
+                property.unset(&mut project);
+            }
             definition.write(client, project, false).await
         }
         Verb::List(output) => {
-            let views = listing::sorted(client.projects().await?, |it| it.definition.name.as_str());
+            let views = listing::sorted(client.projects().await?, |view| {
+                view.definition.name.as_str()
+            });
             output.show(
                 &views,
                 |views| table(views).render(),
-                |views| views.iter().map(|it| it.definition.name.clone()).collect(),
+                |views| {
+                    views
+                        .iter()
+                        .map(|view| view.definition.name.clone())
+                        .collect()
+                },
             )
         }
         Verb::Show { name, output } => {
@@ -198,29 +205,30 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
 }
 
 /// Returns the four sums of a project, each with its limit if it has one.
-fn sums(
-    ProjectView {
-        definition, used, ..
-    }: &ProjectView,
-) -> [String; 4] {
-    let beside = |sum: String, limit: Option<String>| match limit {
-        Some(limit) => format!("{sum} of {limit}"),
-        None => sum,
-    };
-    let count =
-        |sum: u64, limit: Option<u32>| beside(sum.to_string(), limit.map(|it| it.to_string()));
-    let size = |mib, limit: Option<Mebibytes>| {
-        beside(
-            output::mebibytes(mib),
-            limit.map(|it| output::mebibytes(it.0)),
-        )
-    };
+fn sums(view: &ProjectView) -> [String; 4] {
+    let used = &view.used;
+    let limits = &view.definition;
     [
-        count(used.vms, definition.vms),
-        count(used.vcpus, definition.vcpus),
-        size(used.memory_mib, definition.memory),
-        size(used.disk_mib, definition.disk),
+        count_text(used.vms, limits.vms),
+        count_text(used.vcpus, limits.vcpus),
+        size_text(used.memory_mib, limits.memory),
+        size_text(used.disk_mib, limits.disk),
     ]
+}
+
+fn count_text(count: u64, limit: Option<u32>) -> String {
+    match limit {
+        Some(limit) => format!("{count} of {limit}"),
+        None => count.to_string(),
+    }
+}
+
+fn size_text(size_mib: u64, limit: Option<Mebibytes>) -> String {
+    let size = output::mebibytes(size_mib);
+    match limit {
+        Some(limit) => format!("{size} of {}", output::mebibytes(limit.0)),
+        None => size,
+    }
 }
 
 fn table(views: &[ProjectView]) -> Table {

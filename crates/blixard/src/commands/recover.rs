@@ -44,11 +44,13 @@ pub(super) async fn run(client: &Client, recover: Recover) -> anyhow::Result<()>
     if dry_run {
         return output.show(&plan, text, lost_names);
     }
+
     output::note(&text(&plan));
     let lost: BTreeSet<NodeId> = plan.lost.iter().map(|node| node.id).collect();
     if !yes {
         confirm(&lost)?;
     }
+
     match client
         .recover(&lost.iter().copied().collect::<Vec<_>>())
         .await
@@ -57,6 +59,7 @@ pub(super) async fn run(client: &Client, recover: Recover) -> anyhow::Result<()>
         Ok(_) | Err(ClientError::Lost(_)) => {}
         Err(error) => return Err(error.into()),
     }
+
     let deadline = Instant::now() + LEADER_TIMEOUT;
     let leader = loop {
         match client.cluster_without_digest(false).await {
@@ -80,6 +83,7 @@ pub(super) async fn run(client: &Client, recover: Recover) -> anyhow::Result<()>
             }
         }
     };
+
     let leader = leader.unwrap_or(plan.node);
     output.show(
         &plan,
@@ -137,16 +141,14 @@ fn is_confirmed(lost: &BTreeSet<NodeId>, typed: &str) -> bool {
     typed.is_ok_and(|typed| !typed.is_empty() && typed == *lost)
 }
 
+fn nodes_text(nodes: &[NodeId]) -> String {
+    let noun = if nodes.len() == 1 { "node" } else { "nodes" };
+    format!("{noun} {}", output::list(nodes))
+}
+
 fn text(plan: &RecoveryView) -> String {
     let mut facts = Table::of_pairs();
-    let nodes = |nodes: &[NodeId]| {
-        format!(
-            "{} {}",
-            if nodes.len() == 1 { "node" } else { "nodes" },
-            output::list(nodes)
-        )
-    };
-    facts.row([&"reachable", &nodes(&plan.survivors)]);
+    facts.row([&"reachable", &nodes_text(&plan.survivors)]);
     facts.row([
         &"continues with",
         &format!(
@@ -175,13 +177,14 @@ fn text(plan: &RecoveryView) -> String {
             &"keeps",
             &format!(
                 "{}, which stay members and reconnect when they run",
-                nodes(&plan.away)
+                nodes_text(&plan.away)
             ),
         ]);
     }
-    let age = plan
-        .last_change
-        .map_or_else(String::new, |at| format!("{} ago, ", output::age(at)));
+    let age = match plan.last_change {
+        Some(at) => format!("{} ago, ", output::age(at)),
+        None => String::new(),
+    };
     facts.row([
         &"last change",
         &format!("{age}at index {}", plan.last_index),

@@ -39,10 +39,11 @@ pub(super) struct RelayArgs {
 pub(super) async fn run(node: NodeAddress, args: RelayArgs) -> anyhow::Result<()> {
     log::start(log::NODE_FILTER, args.log_format, None)?;
     let mut signals = StopSignals::listen()?;
-    let certificate = match args.certificate.zip(args.key) {
-        Some((chain, key)) => Some(Certificate::read(chain, key).await?),
-        None => None,
+    let certificate = match (args.certificate, args.key) {
+        (Some(chain), Some(key)) => Some(Certificate::read(chain, key).await?),
+        _ => None,
     };
+
     let listener = Arc::new(relay::listen(args.bind.ip(), args.bind.port()).await?);
     // Listener for this process itself, which does not know the public address of the relay.
     let inner = Arc::new(relay::listen(Ipv4Addr::LOCALHOST.into(), 0).await?);
@@ -62,6 +63,7 @@ pub(super) async fn run(node: NodeAddress, args: RelayArgs) -> anyhow::Result<()
             certificate: None,
         },
     ];
+
     let access = AccessList::default();
     let access_updates = async {
         if args.allow.is_empty() {

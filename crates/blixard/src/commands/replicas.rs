@@ -23,40 +23,41 @@ impl FailoverArgs {
     pub(super) async fn fail_over(
         self,
         client: &Client,
-        of: &GroupName,
+        group: &GroupName,
     ) -> anyhow::Result<FailoverView> {
         let mut request = FailOver::default();
         request.to = self.to;
-        let plan = client.fail_over(of, &request).await?;
+        let plan = client.fail_over(group, &request).await?;
 
-        let host = match plan.from.filter(|_| !plan.from_answers && !plan.is_fenced) {
-            Some(node) if of.vm().is_some() => {
-                format!(" If node {node} is still on, {of} runs twice.")
+        // A host that neither answers nor is fenced may still run the guest.
+        let warning = match plan.from {
+            Some(node) if !plan.from_answers && !plan.is_fenced && group.vm().is_some() => {
+                format!(" If node {node} is still on, {group} runs twice.")
             }
             _ => String::new(),
         };
         self.confirmation
-            .require(&format!("{}{host} Fail over?", loss(of, &plan)))
+            .require(&format!("{}{warning} Fail over?", loss(group, &plan)))
             .await?;
 
         request.to = Some(plan.to);
         request.is_confirmed = true;
-        let done = client.fail_over(of, &request).await?;
-        output::note(&loss(of, &done));
+        let done = client.fail_over(group, &request).await?;
+        output::note(&loss(group, &done));
         Ok(done)
     }
 }
 
-fn loss(of: &GroupName, failover: &FailoverView) -> String {
+fn loss(group: &GroupName, failover: &FailoverView) -> String {
     let to = failover.to;
     let age = output::age(failover.point_at);
     let snapshots = &failover.lacking_snapshots;
     let mut text = if !failover.is_current {
-        format!("The replica on node {to} lacks what {of} has written in the last {age}.")
+        format!("The replica on node {to} lacks what {group} has written in the last {age}.")
     } else if failover.loses_memory || !snapshots.is_empty() {
-        format!("The replica on node {to} has all writes of {of}.")
+        format!("The replica on node {to} has all writes of {group}.")
     } else {
-        format!("The replica on node {to} has all data of {of}.")
+        format!("The replica on node {to} has all data of {group}.")
     };
     if !snapshots.is_empty() {
         let fate = match failover.from {
@@ -76,13 +77,15 @@ fn loss(of: &GroupName, failover: &FailoverView) -> String {
 
 /// Describes the replicas that the state knows in one line.
 pub(super) fn copies_text(copies: &[CopyView], wanted: u8) -> String {
-    let lacking = usize::from(wanted)
-        .checked_sub(copies.len())
-        .filter(|count| *count > 0);
-    let each = copies
+    let mut parts: Vec<String> = copies
         .iter()
-        .map(|copy| format!("node {} {}", copy.node, copy.state));
-    Vec::from_iter(each.chain(lacking.map(|count| format!("{count} without a node")))).join(", ")
+        .map(|copy| format!("node {} {}", copy.node, copy.state))
+        .collect();
+    let lacking = usize::from(wanted).saturating_sub(copies.len());
+    if lacking > 0 {
+        parts.push(format!("{lacking} without a node"));
+    }
+    parts.join(", ")
 }
 
 /// Adds a row for each replica.

@@ -93,25 +93,27 @@ pub(super) fn keep_path_argument(words: &mut [OsString]) {
 
 impl Verb {
     async fn run(self, client: &Client) -> anyhow::Result<()> {
-        let ids = |views: &Vec<NodeSharesView>| {
-            let shares = views.iter().flat_map(|view| &view.shares);
-            shares.map(|share| share.id).collect()
-        };
         match self {
-            Self::List(output) => {
-                output.show(&client.shares().await?, |views| table(views).render(), ids)
-            }
-            Self::Show { id, output } => {
-                let view = find(client, id).await?;
-                let text =
-                    |view: &NodeSharesView| table(std::slice::from_ref(view)).render_as_pairs();
-                output.show(&view, text, |_| vec![id])
-            }
+            Self::List(output) => output.show(
+                &client.shares().await?,
+                |views| table(views).render(),
+                |views| share_ids(views),
+            ),
+            Self::Show { id, output } => output.show(
+                &find(client, id).await?,
+                |view| table(std::slice::from_ref(view)).render_as_pairs(),
+                |_| vec![id],
+            ),
             Self::Delete { ids, output } => {
                 listing::for_each(ids, async |id| stop_share(client, id, output).await).await
             }
         }
     }
+}
+
+fn share_ids(views: &[NodeSharesView]) -> Vec<ShareId> {
+    let shares = views.iter().flat_map(|view| &view.shares);
+    shares.map(|share| share.id).collect()
 }
 
 /// Runs `blixard share`.
@@ -136,6 +138,7 @@ pub(super) async fn run(node: NodeAddress, share: Share) -> anyhow::Result<()> {
     if let Some(verb) = verb {
         return node.ask(async |client| verb.run(client).await).await;
     }
+
     let Some(path) = path else {
         bail!(Failure::usage("name a file or a folder to share"))
     };
@@ -167,13 +170,13 @@ fn name_of(path: &Path) -> anyhow::Result<String> {
         .file_name()
         .or(whole.file_name())
         .and_then(|name| name.to_str());
-    let failure = || {
-        Failure::usage(format!(
+    let Some(name) = name else {
+        bail!(Failure::usage(format!(
             "{} has no usable name: set one with --name",
             path.display()
-        ))
+        )));
     };
-    Ok(name.ok_or_else(failure)?.to_owned())
+    Ok(name.to_owned())
 }
 
 async fn create(
@@ -207,6 +210,7 @@ async fn create(
             }
         }
     };
+
     let listing = packed.listing(content.map(|blob| Part {
         hash: blob.hash,
         bytes: blob.bytes,
@@ -220,6 +224,7 @@ async fn create(
             ttl_ms,
         })
         .await?;
+
     let end = show_ticket(output, &created, &created.ticket, created.share.id, ttl_ms)?;
     let size = size(bytes, files);
     output::note(&output::clean(&format!(
@@ -349,8 +354,8 @@ pub(super) fn show_ticket<T: Serialize>(
         |_| format!("{}\n", output::clean(ticket)),
         |_| vec![id],
     )?;
-    Ok(ttl_ms.map_or_else(
-        || "until it is stopped".to_owned(),
-        |ms| format!("for {}", output::span(ms)),
-    ))
+    Ok(match ttl_ms {
+        Some(ms) => format!("for {}", output::span(ms)),
+        None => "until it is stopped".to_owned(),
+    })
 }

@@ -48,15 +48,25 @@ pub(super) fn completions(mut command: Command, args: &CompletionsArgs) -> anyho
     let mut script = Vec::new();
     clap_complete::generate(args.shell, &mut command, name, &mut script);
     let script = String::from_utf8(script).context("generate the script")?;
-    let at_start =
-        |lines: &str| script.replacen(FUNCTION_START, &format!("{FUNCTION_START}{lines}"), 1);
     let script = match args.shell {
-        Shell::Bash => at_start(BASH_NAMES),
-        Shell::Zsh => at_start(ZSH_NAMES),
+        Shell::Bash => with_first_lines(&script, BASH_NAMES),
+        Shell::Zsh => with_first_lines(&script, ZSH_NAMES),
         Shell::Fish => format!("{script}{FISH_NAMES}"),
         _ => script,
     };
     output::print(script.as_bytes())
+}
+
+/// Inserts lines at the start of a script's completion function.
+fn with_first_lines(script: &str, lines: &str) -> String {
+    script.replacen(FUNCTION_START, &format!("{FUNCTION_START}{lines}"), 1)
+}
+
+/// Returns true if a word is a flag that selects the cluster, or the value of such a flag.
+fn selects_cluster(previous: &str, word: &str) -> bool {
+    ["--addr", "--context"]
+        .iter()
+        .any(|flag| word.starts_with(flag) || previous == *flag)
 }
 
 /// Kind of the things whose names a shell completes.
@@ -75,14 +85,12 @@ pub(super) async fn names(line: &str) -> anyhow::Result<()> {
         words.pop().unwrap_or_default()
     };
     let node = NodeAddress::among(&words);
-    let is_global = |at: usize| {
-        ["--addr", "--context"]
-            .iter()
-            .any(|flag| words[at].starts_with(flag) || words[at - 1] == *flag)
-    };
-    let own: Vec<&str> = (1..words.len())
-        .filter(|at| !is_global(*at))
-        .map(|at| words[at])
+
+    // The words after the program's name, without those that select the cluster.
+    let own: Vec<&str> = words
+        .windows(2)
+        .filter(|pair| !selects_cluster(pair[0], pair[1]))
+        .map(|pair| pair[1])
         .collect();
     let kind = match own[..] {
         _ if begun.starts_with('-') || matches!(words.last(), Some(&("--addr" | "--context"))) => {
@@ -104,6 +112,7 @@ pub(super) async fn names(line: &str) -> anyhow::Result<()> {
         ["vm", verb] if !["create", "list", "ls", "ps", "cp"].contains(&verb) => Kind::Vm,
         _ => bail!(NO_NAME),
     };
+
     let listing = node.ask(async |client| {
         Ok(match kind {
             Kind::Host => {
@@ -124,10 +133,8 @@ pub(super) async fn names(line: &str) -> anyhow::Result<()> {
                 .collect(),
         })
     });
-    output::print(
-        tokio::time::timeout(NAMES_TIMEOUT, listing)
-            .await
-            .context("ask the cluster")??
-            .as_bytes(),
-    )
+    let names = tokio::time::timeout(NAMES_TIMEOUT, listing)
+        .await
+        .context("ask the cluster")??;
+    output::print(names.as_bytes())
 }

@@ -139,42 +139,50 @@ fn claim(text: &str) -> Result<(String, String), String> {
 /// Reads the one word of a file. No error has the name of the file, which may be the secret itself.
 fn read_word(path: &Path, flag: &str) -> anyhow::Result<String> {
     let mut bytes = Vec::new();
-    let read = match files::is_stdio(path) {
-        true => std::io::stdin()
+    let read = if files::is_stdio(path) {
+        std::io::stdin()
             .take(FILE_BYTES_MAX + 1)
-            .read_to_end(&mut bytes),
-        false => std::fs::File::open(path)
-            .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)),
+            .read_to_end(&mut bytes)
+    } else {
+        std::fs::File::open(path)
+            .and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes))
     };
     read.map_err(|error| Failure::usage(format!("read the file of {flag}: {error}")))?;
 
-    let text = decode_text(&bytes).filter(|_| bytes.len() as u64 <= FILE_BYTES_MAX);
-    let word = text.as_deref().map(blixard_outbound::unquoted);
-    match word.filter(|word| !word.is_empty() && !word.contains('\n')) {
-        Some(word) => Ok(word.to_owned()),
-        None => bail!(Failure::usage(format!(
-            "the file of {flag} must have one line of text, and at most {} KiB",
-            FILE_BYTES_MAX >> 10
-        ))),
+    if bytes.len() as u64 <= FILE_BYTES_MAX
+        && let Some(text) = decode_text(&bytes)
+    {
+        let word = blixard_outbound::unquoted(&text);
+        if !word.is_empty() && !word.contains('\n') {
+            return Ok(word.to_owned());
+        }
     }
+    bail!(Failure::usage(format!(
+        "the file of {flag} must have one line of text, and at most {} KiB",
+        FILE_BYTES_MAX >> 10
+    )))
+}
+
+fn ask_to_confirm_code(url: &str, code: &str) {
+    let url = output::clean(url);
+    let code = output::clean(code);
+    output::note(&format!(
+        "Open {url} in a browser, and confirm the code {code}"
+    ));
 }
 
 pub(super) async fn log_in(node: NodeAddress, login: Login) -> anyhow::Result<()> {
-    let token = login
-        .token_file
-        .map(|path| read_word(&path, "--token-file"));
-    let token = token.transpose()?;
-    let prompt = |url: &str, code: &str| {
-        let [url, code] = [url, code].map(output::clean);
-        output::note(&format!(
-            "Open {url} in a browser, and confirm the code {code}"
-        ));
+    let token = match login.token_file {
+        Some(path) => Some(read_word(&path, "--token-file")?),
+        None => None,
     };
+
     // The cluster does not know the key yet, so no other request may come first.
     let client = node.client().await?;
-    let result = client.sign_in(token, prompt).await;
+    let result = client.sign_in(token, ask_to_confirm_code).await;
     crate::support::connect::close(&client).await;
     let signed_in = result?;
+
     if !has_key_variable() {
         // The record only improves the advice after the login has ended.
         let _ = UserState::locate().and_then(|user| user.record_sign_in());
@@ -214,14 +222,9 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             rule.issuer = allow.issuer;
             rule.ttl_s = allow.ttl.map(|ttl| ttl.as_secs());
             let view = client.add_rule(&rule).await?;
-            let text = |view: &RuleView| {
-                format!(
-                    "rule {}: {}\n",
-                    view.id,
-                    output::clean(&view.rule.to_string())
-                )
-            };
-            allow.output.show(&view, text, |view| vec![view.id])
+            let rule_text = output::clean(&view.rule.to_string());
+            let text = format!("rule {}: {rule_text}\n", view.id);
+            allow.output.show(&view, |_| text, |view| vec![view.id])
         }
         Verb::Delete { rules, output } => {
             let delete = async |id: RuleId| {
@@ -240,14 +243,15 @@ impl Provider {
         // Providers show the URL of their description more often than that of the issuer.
         let issuer = issuer.trim_end_matches("/.well-known/openid-configuration");
         let mut provider = IdentityProvider::new(issuer.to_owned(), self.client_id);
-        let secret = self
-            .secret_file
-            .map(|path| read_word(&path, "--secret-file"));
-        provider.client_secret = secret.transpose()?;
+        if let Some(path) = self.secret_file {
+            provider.client_secret = Some(read_word(&path, "--secret-file")?);
+        }
         if let Some(id) = self.device_client_id {
-            let file = self.device_secret_file;
-            let secret = file.map(|path| read_word(&path, "--device-secret-file"));
-            provider.device_client = Some(DeviceClient::new(id, secret.transpose()?));
+            let secret = match self.device_secret_file {
+                Some(path) => Some(read_word(&path, "--device-secret-file")?),
+                None => None,
+            };
+            provider.device_client = Some(DeviceClient::new(id, secret));
         }
         provider.scopes = self.scope;
         provider.ttl_s = self.ttl.map(|ttl| ttl.as_secs());
@@ -257,30 +261,30 @@ impl Provider {
 }
 
 fn show_provider(view: &SignOnView, output: Output) -> anyhow::Result<()> {
-    let text = |view: &SignOnView| {
-        let mut table = Table::of_pairs();
-        table.row([
-            &"issuer",
-            &output::list(view.provider.iter().map(|it| &it.issuer)),
-        ]);
-        if let Some(provider) = &view.provider {
-            table.row([&"client", &provider.client_id]);
-            table.row([&"secret", &if view.has_secret { "set" } else { "none" }]);
-            if let Some(client) = &provider.device_client {
-                table.row([&"client for login", &client.id]);
-            }
-            table.row([
-                &"a login holds",
-                &output::span(provider.login_ttl_s() * 1000),
-            ]);
+    output.show(view, provider_text, |view| Vec::from_iter(issuer_of(view)))
+}
+
+fn issuer_of(view: &SignOnView) -> Option<String> {
+    Some(view.provider.as_ref()?.issuer.clone())
+}
+
+fn provider_text(view: &SignOnView) -> String {
+    let mut table = Table::of_pairs();
+    table.row([&"issuer", &issuer_of(view).unwrap_or_default()]);
+    if let Some(provider) = &view.provider {
+        table.row([&"client", &provider.client_id]);
+        table.row([&"secret", &if view.has_secret { "set" } else { "none" }]);
+        if let Some(client) = &provider.device_client {
+            table.row([&"client for login", &client.id]);
         }
-        table.row([&"audience for CI", &view.audience]);
-        table.row([&"rules", &view.rules.len()]);
-        table.render()
-    };
-    output.show(view, text, |view| {
-        Vec::from_iter(view.provider.iter().map(|it| it.issuer.clone()))
-    })
+        table.row([
+            &"a login holds",
+            &output::span(provider.login_ttl_s() * 1000),
+        ]);
+    }
+    table.row([&"audience for CI", &view.audience]);
+    table.row([&"rules", &view.rules.len()]);
+    table.render()
 }
 
 const RULES: listing::Kind<RuleView> = listing::Kind {

@@ -83,25 +83,31 @@ fn text(
     cordons: &[blixard_api::CordonView],
     all: bool,
 ) -> String {
+    let facts = facts(view, level, cordons).render();
+    format!("{facts}\n{}{}", node_list(view, all), advice(view))
+}
+
+fn cordon_text(cordon: &blixard_api::CordonView) -> String {
+    let drain = if cordon.is_draining { " (drain)" } else { "" };
+    format!("node {}{drain}", cordon.node)
+}
+
+/// Returns the facts about the whole cluster, as names and values.
+fn facts(view: &ClusterView, level: &LevelStatus, cordons: &[blixard_api::CordonView]) -> Table {
     let mut facts = Table::of_pairs();
     facts.row([&"cluster", &view.cluster_id]);
-    let leader = view
-        .leader
-        .map_or_else(|| "none".to_owned(), |leader| format!("node {leader}"));
+    let leader = match view.leader {
+        Some(leader) => format!("node {leader}"),
+        None => "none".to_owned(),
+    };
     facts.row([&"leader", &format!("{leader}, term {}", view.term)]);
     facts.row([&"quorum", &view.margin]);
     facts.row([&"nodes", &nodes_text(view)]);
     if !cordons.is_empty() {
-        let each = cordons.iter().map(|it| {
-            format!(
-                "node {}{}",
-                it.node,
-                if it.is_draining { " (drain)" } else { "" }
-            )
-        });
-        facts.row([&"cordoned", &output::list(each)]);
+        facts.row([&"cordoned", &output::list(cordons.iter().map(cordon_text))]);
     }
     facts.row([&"settings", &settings(view)]);
+
     let unknown = if view.vms_unknown > 0 {
         format!(" ({} unknown)", view.vms_unknown)
     } else {
@@ -120,14 +126,20 @@ fn text(
             view.seen_by
         ),
     ]);
+
     let versions = count(view.nodes.iter().map(|node| node.version.as_str()));
-    if let [_, _, ..] = versions.as_slice() {
+    if versions.len() > 1 {
         let versions = versions
             .iter()
             .map(|(version, count)| format!("{version} on {count}"));
         facts.row([&"versions", &output::list(versions)]);
     }
     facts.row([&"features", &level.text()]);
+    facts
+}
+
+/// Formats the table of nodes, those with problems first, and counts the nodes that it leaves out.
+fn node_list(view: &ClusterView, all: bool) -> String {
     let mut nodes: Vec<&NodeView> = view.nodes.iter().collect();
     nodes.sort_by_key(|node| (problem(node), role_rank(node), node.id));
     let with_problem = nodes
@@ -142,7 +154,8 @@ fn text(
             .min(nodes.len())
     };
     let (shown, others) = nodes.split_at(shown);
-    let mut text = format!("{}\n{}", facts.render(), table(shown).render());
+
+    let mut text = table(shown).render();
     if !others.is_empty() {
         let states = count(others.iter().map(|node| state_word(node)));
         let states = states
@@ -154,7 +167,6 @@ fn text(
             output::list(states)
         ));
     }
-    text.push_str(&advice(view));
     text
 }
 
@@ -168,8 +180,11 @@ fn advice(view: &ClusterView) -> String {
                 `blixard cluster recover --dry-run` shows the consequences of continuing without them.\n"
             .to_owned();
     }
-    let ([_, _], 1, Some(voter)) = (view.nodes.as_slice(), view.voters, voters::of(view).next())
-    else {
+    let has_one_voter_of_two = view.nodes.len() == 2 && view.voters == 1;
+    if !has_one_voter_of_two {
+        return String::new();
+    }
+    let Some(voter) = voters::of(view).next() else {
         return String::new();
     };
     format!(
@@ -258,11 +273,12 @@ fn role_rank(node: &NodeView) -> u8 {
 }
 
 pub(super) fn role_word(node: &NodeView) -> &'static str {
-    node.role.map_or("none", |role| match role {
-        Role::Leader => "leader",
-        Role::Voter => "voter",
-        Role::Learner => "learner",
-    })
+    match node.role {
+        Some(Role::Leader) => "leader",
+        Some(Role::Voter) => "voter",
+        Some(Role::Learner) => "learner",
+        None => "none",
+    }
 }
 
 pub(super) fn state_word(node: &NodeView) -> &'static str {
@@ -277,7 +293,9 @@ pub(super) fn state_word(node: &NodeView) -> &'static str {
 /// Counts equal words, the most frequent first.
 pub(super) fn count<'a>(words: impl Iterator<Item = &'a str>) -> Vec<(&'a str, usize)> {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-    words.for_each(|word| *counts.entry(word).or_default() += 1);
+    for word in words {
+        *counts.entry(word).or_default() += 1;
+    }
     let mut counts: Vec<_> = counts.into_iter().collect();
     counts.sort_by_key(|(word, count)| (std::cmp::Reverse(*count), *word));
     counts
@@ -286,26 +304,23 @@ pub(super) fn count<'a>(words: impl Iterator<Item = &'a str>) -> Vec<(&'a str, u
 /// Formats the number of nodes in each state. Names those with problems while they are few.
 pub(super) fn nodes_text(view: &ClusterView) -> String {
     const NAMED_MAX: usize = 5;
-    let counts = count(view.nodes.iter().map(state_word))
-        .into_iter()
-        .map(|(state, count)| {
-            let has_problem =
-                |node: &&NodeView| state_word(node) == state && problem(node) < Problem::None;
-            let named: Vec<_> = view
-                .nodes
-                .iter()
-                .filter(has_problem)
-                .map(|node| format!("node {}", node.id))
-                .collect();
-            match named.len() {
-                1..=NAMED_MAX => format!("{count} {state} ({})", output::list(named)),
-                _ => format!("{count} {state}"),
-            }
+    let mut counts = Vec::new();
+    for (state, count) in count(view.nodes.iter().map(state_word)) {
+        let named: Vec<_> = view
+            .nodes
+            .iter()
+            .filter(|node| state_word(node) == state && problem(node) < Problem::None)
+            .map(|node| format!("node {}", node.id))
+            .collect();
+        counts.push(match named.len() {
+            1..=NAMED_MAX => format!("{count} {state} ({})", output::list(named)),
+            _ => format!("{count} {state}"),
         });
+    }
     format!("{}: {}", view.nodes.len(), output::list(counts))
 }
 
-/// Formats the resources that all vms use, out of those that all nodes have.
+/// Formats the resources that all VMs use, out of those that all nodes have.
 pub(super) fn use_text(view: &ClusterView) -> String {
     let sum =
         |amount: fn(&NodeView) -> u64| view.nodes.iter().map(amount).fold(0, u64::saturating_add);

@@ -80,7 +80,11 @@ const WITHOUT_FORMAT: &[&str] = &[
 fn all_results_have_the_same_formats() {
     visit(&Cli::command(), "blixard", &|command, path| {
         let is_group = command.is_subcommand_required_set();
-        let flag = |id: &str| command.get_arguments().find(|it| it.get_id() == id);
+        let flag = |id: &str| {
+            command
+                .get_arguments()
+                .find(|argument| argument.get_id() == id)
+        };
         // Its values are checked when the command runs.
         if flag("format_or_file").is_some() {
             return assert!(flag("file").is_some_and(Arg::is_positional), "{path}");
@@ -138,18 +142,20 @@ fn visit_shown(check: &dyn Fn(&clap::Command, &str)) {
 }
 
 fn shown_flags(command: &clap::Command) -> impl Iterator<Item = (&str, &Arg)> {
-    let shown = command.get_arguments().filter(|it| !it.is_hide_set());
+    let shown = command
+        .get_arguments()
+        .filter(|argument| !argument.is_hide_set());
     shown.filter_map(|argument| Some((argument.get_long()?, argument)))
 }
 
 /// Returns the command that the help shows under a name, also as an alias.
 fn shown_as<'a>(group: &'a clap::Command, name: &str) -> Option<&'a clap::Command> {
-    let has_name = |it: &&clap::Command| {
-        it.get_name() == name || it.get_visible_aliases().any(|alias| alias == name)
+    let has_name = |inner: &&clap::Command| {
+        inner.get_name() == name || inner.get_visible_aliases().any(|alias| alias == name)
     };
     group
         .get_subcommands()
-        .filter(|it| !it.is_hide_set())
+        .filter(|inner| !inner.is_hide_set())
         .find(has_name)
 }
 
@@ -190,7 +196,7 @@ fn each_kind_of_thing_has_list_show_and_delete() {
 fn deletions_take_several_names_and_actions_on_vms_also_labels() {
     let takes_several = |command: &clap::Command| {
         let last = command.get_positionals().last();
-        last.is_some_and(|it| matches!(it.get_action(), ArgAction::Append))
+        last.is_some_and(|argument| matches!(argument.get_action(), ArgAction::Append))
     };
     visit_shown(&|group, path| {
         // Each removal of a host changes the quorum, which the user has to see before the next one.
@@ -273,14 +279,14 @@ fn a_flag_takes_the_same_kind_of_value_in_all_commands() {
 fn each_argument_that_names_a_host_takes_its_name() {
     let count = RefCell::new(0);
     visit(&command(), "blixard", &|command, path| {
-        let is_node = |it: &&Arg| {
-            it.get_value_parser().type_id() == std::any::TypeId::of::<blixard_core::NodeId>()
+        let is_node = |argument: &&Arg| {
+            argument.get_value_parser().type_id() == std::any::TypeId::of::<blixard_core::NodeId>()
         };
         // `--id` gives a new node its number.
         for argument in command
             .get_arguments()
             .filter(is_node)
-            .filter(|it| it.get_id() != "id")
+            .filter(|argument| argument.get_id() != "id")
         {
             let parser = argument.get_value_parser().clone();
             let alone = clap::Command::new("test").arg(Arg::new("host").value_parser(parser));
@@ -305,7 +311,9 @@ fn groups_of_the_help_have_each_command_and_flag_once() {
         {
             let mut listed = Vec::from_iter(groups.iter().flat_map(|(_, names)| names.split(' ')));
             listed.sort_unstable();
-            let shown = command.get_subcommands().filter(|it| !it.is_hide_set());
+            let shown = command
+                .get_subcommands()
+                .filter(|inner| !inner.is_hide_set());
             let shown = BTreeSet::from_iter(shown.map(clap::Command::get_name));
             assert_eq!(listed, Vec::from_iter(shown), "{path}");
 
@@ -317,7 +325,8 @@ fn groups_of_the_help_have_each_command_and_flag_once() {
             );
         }
         if help::WITH_PROPERTIES.contains(&path) {
-            let ungrouped = shown_flags(command).filter(|(_, it)| it.get_help_heading().is_none());
+            let ungrouped =
+                shown_flags(command).filter(|(_, argument)| argument.get_help_heading().is_none());
             let ungrouped = Vec::from_iter(ungrouped.map(|(long, _)| long));
             assert!(
                 ungrouped.len() <= 9,

@@ -43,16 +43,16 @@ pub(super) enum Verb {
     /// Pause the transfer of an image to a host until it is resumed. Received content is kept, also over a restart.
     #[command(after_help = "Examples:
   blixard transfer pause debian --host 3")]
-    Pause(Order),
+    Pause(NamedTransfer),
     /// Resume a paused transfer, or retry a failed one at once.
     #[command(after_help = "Examples:
   blixard transfer resume debian --host 3")]
-    Resume(Order),
+    Resume(NamedTransfer),
     /// Cancel a transfer that `blixard image fetch` requested. Transfers that the cluster itself needs continue; pause
     /// them instead.
     #[command(after_help = "Examples:
   blixard transfer cancel debian --host 3")]
-    Cancel(Order),
+    Cancel(NamedTransfer),
     /// Show the bytes that each host has sent and received since its start, by peer, and its failed transfers.
     #[command(after_help = "Examples:
   blixard transfer stats
@@ -73,7 +73,7 @@ pub(super) enum Verb {
 
 /// Arguments that name a transfer.
 #[derive(Debug, Args)]
-pub(super) struct Order {
+pub(super) struct NamedTransfer {
     /// The name of the image.
     #[arg(value_name = "NAME")]
     image: ImageName,
@@ -105,7 +105,6 @@ pub(super) struct Limit {
 
 /// Runs `blixard transfer`.
 pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
-    let nodes = |views: &Vec<NodeTransfersView>| views.iter().map(|view| view.node).collect();
     node.ask(async |client| match verb {
         Verb::List { output } => output.show(
             &client.transfers().await?,
@@ -116,11 +115,11 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         Verb::Stats { output } => output.show(
             &client.transfers().await?,
             |views| text::stats(views),
-            nodes,
+            |views| views.iter().map(|view| view.node).collect(),
         ),
-        Verb::Pause(args) => order(client, args, TransferOrder::Pause, "paused").await,
-        Verb::Resume(args) => order(client, args, TransferOrder::Resume, "resumed").await,
-        Verb::Cancel(args) => order(client, args, TransferOrder::Cancel, "cancelled").await,
+        Verb::Pause(args) => request(client, args, TransferOrder::Pause, "paused").await,
+        Verb::Resume(args) => request(client, args, TransferOrder::Resume, "resumed").await,
+        Verb::Cancel(args) => request(client, args, TransferOrder::Cancel, "cancelled").await,
         Verb::Limit(Limit {
             up,
             down,
@@ -131,8 +130,12 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             let mut view = client.limits(node).await?;
             if up.is_some() || down.is_some() {
                 let mut limits = current_limits(&view, peer);
-                limits.up_bytes_per_s = up.map_or(limits.up_bytes_per_s, |Rate(rate)| rate);
-                limits.down_bytes_per_s = down.map_or(limits.down_bytes_per_s, |Rate(rate)| rate);
+                if let Some(Rate(rate)) = up {
+                    limits.up_bytes_per_s = rate;
+                }
+                if let Some(Rate(rate)) = down {
+                    limits.down_bytes_per_s = rate;
+                }
                 // Names the node explicitly: another node may answer this request, and would change its own limits.
                 view = client.set_limits(Some(view.node), &limits).await?;
             }
@@ -142,18 +145,19 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     .await
 }
 
-async fn order(
+/// Asks a node to pause, resume or cancel a transfer. `done` is the word for the result.
+async fn request(
     client: &Client,
-    args: Order,
-    order: TransferOrder,
+    transfer: NamedTransfer,
+    change: TransferOrder,
     done: &str,
 ) -> anyhow::Result<()> {
-    let Order {
+    let NamedTransfer {
         image,
         node,
         output,
-    } = args;
-    let node = client.order_transfer(&image, node, order).await?;
+    } = transfer;
+    let node = client.order_transfer(&image, node, change).await?;
     let answer = serde_json::json!({ "image": image, "node": node });
     output.show(
         &answer,
@@ -188,11 +192,13 @@ async fn watch(client: &Client, output: Output) -> anyhow::Result<()> {
     }
 }
 
+/// Returns false for a transfer that failed for good. It stays in the list until a user resumes or cancels it.
+fn goes_on(queued: &QueuedView) -> bool {
+    queued.state != QueuedState::Failed || queued.retry_in_ms.is_some()
+}
+
 /// Returns the result of a watch if it ends, or `None` if it goes on. `silence` is the time since all nodes answered.
 fn end_of_watch(views: &[NodeTransfersView], silence: Duration) -> Option<Result<(), Failure>> {
-    // A transfer that failed for good stays in the list until a user resumes or cancels it.
-    let goes_on =
-        |queued: &QueuedView| queued.state != QueuedState::Failed || queued.retry_in_ms.is_some();
     if views.iter().flat_map(|view| &view.transfers).any(goes_on) {
         return None;
     }
@@ -218,12 +224,10 @@ fn end_of_watch(views: &[NodeTransfersView], silence: Duration) -> Option<Result
 fn current_limits(view: &LimitsView, peer: Option<NodeId>) -> SetLimits {
     let (up_bytes_per_s, down_bytes_per_s) = match peer {
         None => (view.up_bytes_per_s, view.down_bytes_per_s),
-        Some(_) => {
-            let known = view.peers.iter().find(|limits| limits.peer == peer);
-            known.map_or((None, None), |limits| {
-                (limits.up_bytes_per_s, limits.down_bytes_per_s)
-            })
-        }
+        Some(_) => match view.peers.iter().find(|limits| limits.peer == peer) {
+            Some(limits) => (limits.up_bytes_per_s, limits.down_bytes_per_s),
+            None => (None, None),
+        },
     };
     SetLimits {
         peer,
@@ -233,10 +237,10 @@ fn current_limits(view: &LimitsView, peer: Option<NodeId>) -> SetLimits {
 }
 
 fn rate_text(bytes_per_s: Option<u64>) -> String {
-    bytes_per_s.map_or_else(
-        || "none".to_owned(),
-        |rate| format!("{}/s", output::bytes(rate)),
-    )
+    match bytes_per_s {
+        Some(rate) => format!("{}/s", output::bytes(rate)),
+        None => "none".to_owned(),
+    }
 }
 
 fn limits_text(view: &LimitsView) -> String {
@@ -245,9 +249,10 @@ fn limits_text(view: &LimitsView) -> String {
     let down = rate_text(view.down_bytes_per_s);
     table.row([&hosts::name(view.node), &"all", &up, &down]);
     for limits in &view.peers {
-        let peer = limits
-            .peer
-            .map_or_else(|| limits.endpoint_id.short(), hosts::name);
+        let peer = match limits.peer {
+            Some(node) => hosts::name(node),
+            None => limits.endpoint_id.short(),
+        };
         table.row([
             &hosts::name(view.node),
             &peer,

@@ -81,23 +81,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             note_silent_nodes(&view);
             output.show(&view, |view| table(view).render(), ids)
         }
-        Verb::Show { entry, output } => {
-            let mut view = client.trash().await?;
-            note_silent_nodes(&view);
-            let home = client.home_project().await?;
-            let name = entry
-                .parse()
-                .map(|it: blixard_core::VmName| it.in_project(&home).to_string());
-            view.entries.retain(|it| {
-                is_named(it, &entry) || name.as_ref().is_ok_and(|name| is_named(it, name))
-            });
-            if view.entries.is_empty() {
-                let failure =
-                    Failure::new(Exit::NotFound, format!("the trash has no entry {entry}"));
-                return Err(failure.next_step("see `blixard trash list`").into());
-            }
-            output.show(&view, |view| table(view).render_as_pairs(), ids)
-        }
+        Verb::Show { entry, output } => show(client, &entry, output).await,
         Verb::Delete {
             entries,
             confirmation,
@@ -127,6 +111,26 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         } => empty(client, entry, confirmation, output).await,
     })
     .await
+}
+
+/// Shows the entries that have an id, or a disk with a name.
+async fn show(client: &Client, wanted: &str, output: Output) -> anyhow::Result<()> {
+    let mut view = client.trash().await?;
+    note_silent_nodes(&view);
+
+    // A name without a project also means that name in the client's own project.
+    let home = client.home_project().await?;
+    let full_name = match wanted.parse::<blixard_core::VmName>() {
+        Ok(name) => name.in_project(&home).to_string(),
+        Err(_) => wanted.to_owned(),
+    };
+    view.entries
+        .retain(|entry| is_named(entry, wanted) || is_named(entry, &full_name));
+    if view.entries.is_empty() {
+        let failure = Failure::new(Exit::NotFound, format!("the trash has no entry {wanted}"));
+        return Err(failure.next_step("see `blixard trash list`").into());
+    }
+    output.show(&view, |view| table(view).render_as_pairs(), ids)
 }
 
 async fn restore(
@@ -184,26 +188,29 @@ async fn empty(
     request.entry = entry;
     if confirmation.will_ask() {
         let entries = client.empty_trash(&request).await?.entries;
-        let last = entries.iter().filter(|entry| entry.expires_at.is_none());
-        let warning = match output::list(last.filter_map(|entry| entry.disks.first())) {
-            names if names.is_empty() => names,
-            names => format!(" No other copy may have the content of {names}."),
+        let kept_for_good = entries.iter().filter(|entry| entry.expires_at.is_none());
+        let names = output::list(kept_for_good.filter_map(|entry| entry.disks.first()));
+        let warning = if names.is_empty() {
+            String::new()
+        } else {
+            format!(" No other copy may have the content of {names}.")
         };
         if !entries.is_empty() {
             let question = format!("This erases {}.{warning} Delete?", summary(&entries));
             confirmation.ask(&question).await?;
         }
     }
+
     request.is_confirmed = true;
     let done = client.empty_trash(&request).await?;
     note_silent_nodes(&done);
-    let text = |done: &TrashView| format!("deleted {}\n", summary(&done.entries));
-    output.show(&done, text, ids)
+    let text = format!("deleted {}\n", summary(&done.entries));
+    output.show(&done, |_| text, ids)
 }
 
 fn is_named(entry: &TrashEntry, wanted: &str) -> bool {
-    let has_name = |disk: &blixard_api::TrashedDisk| disk.name.as_deref() == Some(wanted);
-    entry.id.to_string() == wanted || entry.disks.iter().any(has_name)
+    let mut disks = entry.disks.iter();
+    entry.id.to_string() == wanted || disks.any(|disk| disk.name.as_deref() == Some(wanted))
 }
 
 fn summary(entries: &[TrashEntry]) -> String {

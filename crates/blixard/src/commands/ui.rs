@@ -72,6 +72,7 @@ async fn serve(client: &Client, ui: &Ui, flags: Vec<String>) -> anyhow::Result<(
             .next_step("choose another port with --listen")
     })?;
     let address = listener.local_addr().context("read the port")?;
+
     let logins = Logins::default();
     let user = crate::support::connect::client_key()?.id();
     let new_link = || logins.link(&format!("http://{address}"), user, Duration::MAX);
@@ -82,16 +83,18 @@ async fn serve(client: &Client, ui: &Ui, flags: Vec<String>) -> anyhow::Result<(
         "The dashboard acts with your rights until Ctrl-C. This link logs in one browser:",
     );
     output::print(format!("{link}\n").as_bytes())?;
+
     let has_display = ["DISPLAY", "WAYLAND_DISPLAY"]
         .iter()
         .any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()));
     let mut redirect = None;
     if has_display && !ui.no_open {
-        let failed = |error: &anyhow::Error| {
-            output::note(&format!("warning: {error:#}; open the link yourself"))
-        };
-        redirect = open_browser(&link).inspect_err(failed).ok();
+        match open_browser(&link) {
+            Ok(file) => redirect = Some(file),
+            Err(error) => output::note(&format!("warning: {error:#}; open the link yourself")),
+        }
     }
+
     loop {
         tokio::select! {
             accepted = listener.accept() => {

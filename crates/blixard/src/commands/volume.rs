@@ -182,9 +182,9 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             )
         }
         Verb::List(output) => output.show(
-            &listing::sorted(client.volumes().await?, |it| it.name.as_str()),
+            &listing::sorted(client.volumes().await?, |volume| volume.name.as_str()),
             |all| table(all),
-            |all| all.iter().map(|it| it.name.clone()).collect(),
+            |all| all.iter().map(|volume| volume.name.clone()).collect(),
         ),
         Verb::Move {
             volume,
@@ -226,9 +226,9 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             purge,
             confirmation,
         } => {
-            let each =
+            let delete_one =
                 async |name| delete(client, &Named { name, output }, purge, confirmation).await;
-            listing::for_each(names, each).await
+            listing::for_each(names, delete_one).await
         }
         Verb::Failover { volume, failover } => {
             let to = failover.fail_over(client, &volume.group()).await?.to;
@@ -277,21 +277,17 @@ pub(super) async fn create(
     pool: Option<PoolName>,
 ) -> Result<VolumeView, ClientError> {
     let size_mib = match (size_mib, &image) {
-        (None, Some(image)) => Some(
-            client
-                .image(image)
-                .await?
-                .manifest
-                .disk()
-                .map_or(1, |disk| disk.virtual_bytes.div_ceil(1 << 20)),
-        ),
+        (None, Some(image)) => match client.image(image).await?.manifest.disk() {
+            Some(disk) => Some(disk.virtual_bytes.div_ceil(1 << 20)),
+            None => Some(1),
+        },
         _ => size_mib,
     };
     let mut request = PutVolume::default();
     request.size = size_mib.map(Mebibytes);
     request.image = image;
     request.replicas = replicas;
-    request.pool = pool.filter(|it| !it.is_default());
+    request.pool = pool.filter(|pool| !pool.is_default());
     request.only_new = true;
     client.put_volume(name, &request).await
 }
@@ -301,9 +297,7 @@ fn table(volumes: &[VolumeView]) -> String {
     for view in volumes {
         let size = output::mebibytes(view.size_mib);
         let age = output::age(view.created_at);
-        let copies = output::list(
-            Some(replicas::copies_text(&view.copies, 0)).filter(|text| !text.is_empty()),
-        );
+        let copies = replicas::copies_text(&view.copies, 0);
         table.row([
             &view.name,
             &view.state,
@@ -330,51 +324,44 @@ async fn status(client: &Client, named: &Named) -> anyhow::Result<()> {
         volume: client.volume(&named.name).await?,
         replica_status: client.replicas(&named.group()).await?,
     };
-    let text = |Status {
-                    volume,
-                    replica_status,
-                }: &Status| {
-        let mut table = Table::of_pairs();
-        table.row([&"name", &volume.name]);
-        table.row([&"id", &volume.id]);
-        table.row([&"serial", &volume.serial]);
-        table.row([&"state", &volume.state]);
-        table.row([&"size", &output::mebibytes(volume.size_mib)]);
-        table.row([&"vm", &output::list(&volume.vm)]);
-        table.row([&"host", &hosts::names(&volume.node)]);
-        table.row([&"pool", &super::pool::disk_text(&volume.pool)]);
-        table.row([&"replicas", &volume.replicas]);
-        replicas::add_rows(&mut table, replica_status);
-        table.row([
-            &"created",
-            &format!("{} ago", output::age(volume.created_at)),
-        ]);
-        table.render()
-    };
-    named.output.show(&status, text, |_| vec![&named.name])
+    named
+        .output
+        .show(&status, status_text, |_| vec![&named.name])
 }
 
-/// Has the running guest of a volume take it in its present size. Returns the end of a line if that has failed.
+fn status_text(status: &Status) -> String {
+    let volume = &status.volume;
+    let mut table = Table::of_pairs();
+    table.row([&"name", &volume.name]);
+    table.row([&"id", &volume.id]);
+    table.row([&"serial", &volume.serial]);
+    table.row([&"state", &volume.state]);
+    table.row([&"size", &output::mebibytes(volume.size_mib)]);
+    table.row([&"vm", &output::list(&volume.vm)]);
+    table.row([&"host", &hosts::names(&volume.node)]);
+    table.row([&"pool", &super::pool::disk_text(&volume.pool)]);
+    table.row([&"replicas", &volume.replicas]);
+    replicas::add_rows(&mut table, &status.replica_status);
+    table.row([
+        &"created",
+        &format!("{} ago", output::age(volume.created_at)),
+    ]);
+    table.render()
+}
+
+/// Gives a volume in its present size to its running guest. Returns the end of a line if that has failed.
 async fn update_guest(client: &Client, volume: &VolumeView) -> anyhow::Result<String> {
-    let Some(vm) = volume
-        .vm
-        .as_ref()
-        .filter(|_| volume.state == VolumeState::Attached)
-    else {
+    let (Some(vm), VolumeState::Attached) = (&volume.vm, &volume.state) else {
         return Ok(String::new());
     };
     if client.vm(vm).await?.phase != VmPhase::Running.word() {
         return Ok(String::new());
     }
-    let failure = client.adjust_vm(vm).await.err();
-    Ok(failure
-        .map(|error| {
-            format!(
-                "; its guest does not have that yet: {}",
-                output::clean(&error.to_string())
-            )
-        })
-        .unwrap_or_default())
+    let Err(error) = client.adjust_vm(vm).await else {
+        return Ok(String::new());
+    };
+    let reason = output::clean(&error.to_string());
+    Ok(format!("; its guest does not have that yet: {reason}"))
 }
 
 async fn attach(
@@ -385,9 +372,9 @@ async fn attach(
 ) -> anyhow::Result<()> {
     let name = &volume.name;
     edit(client, vm, |definition| {
-        definition
-            .volumes
-            .extend(Some(name.clone()).filter(|it| !definition.volumes.contains(it)));
+        if !definition.volumes.contains(name) {
+            definition.volumes.push(name.clone());
+        }
         Ok(())
     })
     .await?;
@@ -467,8 +454,10 @@ async fn wait_for_arrival(
     until_interrupted(async {
         loop {
             let view = client.volume(name).await?;
-            let is_under_way = matches!(view.state, VolumeState::Attaching | VolumeState::Moving);
-            let Some(limit) = waiting.limit().filter(|_| is_under_way) else {
+            if !matches!(view.state, VolumeState::Attaching | VolumeState::Moving) {
+                return Ok(view);
+            }
+            let Some(limit) = waiting.limit() else {
                 return Ok(view);
             };
 
@@ -497,6 +486,12 @@ async fn wait_for_arrival(
     .await
 }
 
+/// Returns the move of a volume's own file to another pool. Its replicas have moves of their own.
+fn own_move(view: &VolumeView) -> Option<blixard_api::PoolMoveView> {
+    let mut moves = view.pool.moves.iter();
+    moves.find(|moved| Some(moved.node) == view.node).cloned()
+}
+
 /// Gives a volume another pool, and waits until its own file is there. That has no time limit while it makes progress.
 async fn move_to_pool(
     client: &Client,
@@ -508,13 +503,6 @@ async fn move_to_pool(
     let mut request = PutVolume::default();
     request.pool = Some(pool.clone());
     let mut view = client.put_volume(name, &request).await?;
-    let own_move = |view: &VolumeView| {
-        view.pool
-            .moves
-            .iter()
-            .find(|it| Some(it.node) == view.node)
-            .cloned()
-    };
 
     let wait = async {
         let mut bar = None;

@@ -18,30 +18,30 @@ pub(super) struct WhatIf {
 
 impl WhatIf {
     pub(super) async fn run(self, client: &Client) -> anyhow::Result<()> {
-        let staying_down = |view: &WhatIfView| {
-            view.vms
-                .iter()
-                .filter(|vm| vm.to.is_none())
-                .map(|vm| vm.name.clone())
-                .collect()
-        };
-        // A word that is the name of a zone keeps its released meaning.
         let cluster = client.cluster_without_digest(true).await?;
         let directory = hosts::load(client).await?;
-        let is_zone = |word: &str| {
-            cluster
-                .zones
-                .iter()
-                .any(|zone| zone.name.as_deref() == Some(word))
-        };
-        let translated = |word: &String| match directory.find(word) {
-            Ok(node) if !is_zone(word) && word.parse::<u64>().is_err() => node.to_string(),
-            _ => word.clone(),
-        };
-        let lose = Vec::from_iter(self.lose.iter().map(translated));
+
+        // Names of hosts become numbers. A word that is the name of a zone keeps its released meaning.
+        let mut lose = Vec::new();
+        for word in self.lose {
+            let mut zones = cluster.zones.iter();
+            let is_zone = zones.any(|zone| zone.name.as_ref() == Some(&word));
+            match directory.find(&word) {
+                Ok(node) if !is_zone && word.parse::<u64>().is_err() => lose.push(node.to_string()),
+                _ => lose.push(word),
+            }
+        }
         self.output
             .show(&client.what_if(&lose).await?, text, staying_down)
     }
+}
+
+fn staying_down(view: &WhatIfView) -> Vec<blixard_core::VmName> {
+    view.vms
+        .iter()
+        .filter(|vm| vm.to.is_none())
+        .map(|vm| vm.name.clone())
+        .collect()
 }
 
 fn text(view: &WhatIfView) -> String {
@@ -62,7 +62,10 @@ fn text(view: &WhatIfView) -> String {
 
     let mut table = Table::new(&["VM", "HOST", "PRIORITY", "TO", "LOSES", "WHY NOT"]);
     for vm in &view.vms {
-        let to = vm.to.map_or_else(|| "stays down".to_owned(), hosts::name);
+        let to = match vm.to {
+            Some(node) => hosts::name(node),
+            None => "stays down".to_owned(),
+        };
         table.row([
             &vm.name,
             &hosts::name(vm.node),

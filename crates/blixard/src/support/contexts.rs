@@ -36,9 +36,11 @@ pub(crate) struct ContextName(String);
 impl FromStr for ContextName {
     type Err = String;
     fn from_str(text: &str) -> Result<Self, String> {
-        let is_plain = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.');
         let begins_well = text.starts_with(|c: char| c.is_ascii_alphanumeric());
-        if begins_well && text.len() <= NAME_BYTES_MAX && text.chars().all(is_plain) {
+        let is_plain = text
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'));
+        if begins_well && is_plain && text.len() <= NAME_BYTES_MAX {
             return Ok(Self(text.to_owned()));
         }
         Err(format!(
@@ -134,15 +136,16 @@ impl ContextFile {
                 .filter(|value| !value.is_empty())
                 .map(PathBuf::from)
         };
-        let dir = path(DIR_VARIABLE)
-            .map(|dir| std::path::absolute(&dir).unwrap_or(dir))
+        let dir = if let Some(dir) = path(DIR_VARIABLE) {
+            std::path::absolute(&dir).unwrap_or(dir)
+        } else if let Some(base) = path("XDG_CONFIG_HOME")
             // The XDG base directory specification requires that a relative path is ignored.
-            .or_else(|| {
-                path("XDG_CONFIG_HOME")
-                    .filter(|base| base.is_absolute())
-                    .map(|base| base.join("blixard"))
-            })
-            .or_else(|| path("HOME").map(|home| home.join(".config/blixard")))?;
+            && base.is_absolute()
+        {
+            base.join("blixard")
+        } else {
+            path("HOME")?.join(".config/blixard")
+        };
         Some(Self {
             path: dir.join(FILE_NAME),
         })
@@ -184,12 +187,12 @@ impl ContextFile {
             "it is larger than {} MiB",
             FILE_BYTES_MAX >> 20
         );
-        let invalid = |error| {
+
+        let contexts: Contexts = toml::from_str(&text).map_err(|error| {
             anyhow::anyhow!(blixard_runtime::toml_syntax::describe_syntax_error(
                 &text, &error
             ))
-        };
-        let contexts: Contexts = toml::from_str(&text).map_err(invalid)?;
+        })?;
         for (name, entry) in &contexts.contexts {
             ensure!(!entry.nodes.is_empty(), "context {name} names no node");
             for node in &entry.nodes {
@@ -197,10 +200,8 @@ impl ContextFile {
                     .with_context(|| format!("read context {name}"))?;
             }
         }
-        if let Some(current) = contexts
-            .current
-            .as_ref()
-            .filter(|name| !contexts.contexts.contains_key(name))
+        if let Some(current) = &contexts.current
+            && !contexts.contexts.contains_key(current)
         {
             bail!("the current context {current} does not exist");
         }
@@ -228,20 +229,22 @@ impl ContextFile {
         // The lock needs a file of its own: each change replaces the file of contexts, and a lock would stay on the old
         // one.
         let path = self.path.with_extension("lock");
-        let open = || -> anyhow::Result<_> {
-            if let Some(dir) = path.parent() {
-                std::fs::create_dir_all(dir)?;
-            }
-            let file = OpenOptions::new()
-                .write(true)
-                .create(true)
-                .truncate(false)
-                .mode(0o600)
-                .open(&path)?;
-            Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, errno)| errno.into())
-        };
-        open().with_context(|| format!("lock {}", path.display()))
+        lock_file(&path).with_context(|| format!("lock {}", path.display()))
     }
+}
+
+/// Creates a file with its folder if it is missing, and waits for an exclusive lock on it.
+fn lock_file(path: &Path) -> anyhow::Result<Flock<File>> {
+    if let Some(dir) = path.parent() {
+        std::fs::create_dir_all(dir)?;
+    }
+    let file = OpenOptions::new()
+        .write(true)
+        .create(true)
+        .truncate(false)
+        .mode(0o600)
+        .open(path)?;
+    Flock::lock(file, FlockArg::LockExclusive).map_err(|(_, errno)| errno.into())
 }
 
 /// Returns the context of this name, or an error if there is none.

@@ -73,7 +73,7 @@ pub(crate) async fn for_each<Item>(
     items: impl IntoIterator<Item = Item>,
     work: impl AsyncFn(Item) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    let mut last = None;
+    let mut last_error = None;
     for item in items {
         let Err(error) = work(item).await else {
             continue;
@@ -81,14 +81,17 @@ pub(crate) async fn for_each<Item>(
         // An interruption or a closed output ends the whole command.
         match exit_of(&error) {
             Exit::Interrupted => return Err(error),
-            Exit::Success => return Err(last.unwrap_or(error)),
+            Exit::Success => return Err(last_error.unwrap_or(error)),
             _ => {}
         }
-        if let Some(earlier) = last.replace(error) {
+        if let Some(earlier) = last_error.replace(error) {
             output::report(&earlier, None);
         }
     }
-    last.map_or(Ok(()), Err)
+    match last_error {
+        Some(error) => Err(error),
+        None => Ok(()),
+    }
 }
 
 #[cfg(test)]

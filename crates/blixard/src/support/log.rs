@@ -52,13 +52,17 @@ impl<W: Write> Write for WithoutTickets<W> {
 /// Applies what a filter says of the crate `blixard_node` to all of Blixard's crates: in release 0.1.0 it held most of
 /// them. A filter matches the beginning of a target.
 fn current_targets(filter: &str) -> String {
-    let current = |directive: &str| match directive.trim() {
+    let directives: Vec<String> = filter.split(',').map(current_directive).collect();
+    directives.join(",")
+}
+
+fn current_directive(directive: &str) -> String {
+    match directive.trim() {
         "blixard_node" => "blixard_".to_owned(),
         // As the name of a target, this word would silence the log.
         word if word.eq_ignore_ascii_case("warning") => "warn".to_owned(),
         _ => directive.replace("blixard_node=", "blixard_="),
-    };
-    filter.split(',').map(current).collect::<Vec<_>>().join(",")
+    }
 }
 
 /// Starts the log, and the export of traces if there is one.
@@ -70,19 +74,19 @@ pub(crate) fn start(
     format: LogFormat,
     traces: Option<&Traces>,
 ) -> anyhow::Result<()> {
-    let text = std::env::var(VARIABLE)
-        .ok()
-        .filter(|text| !text.is_empty())
-        .map(|text| current_targets(&text));
-    let filter =
-        EnvFilter::try_new(text.as_deref().unwrap_or(default_filter)).map_err(|error| {
-            Failure::usage(format!("{VARIABLE} is not a log filter: {error}")).next_step(format!(
-                "write it as in {VARIABLE}=info or {VARIABLE}=warn,blixard_node=debug"
-            ))
-        })?;
+    let text = match std::env::var(VARIABLE) {
+        Ok(text) if !text.is_empty() => current_targets(&text),
+        _ => default_filter.to_owned(),
+    };
+    let filter = EnvFilter::try_new(text).map_err(|error| {
+        Failure::usage(format!("{VARIABLE} is not a log filter: {error}")).next_step(format!(
+            "write it as in {VARIABLE}=info or {VARIABLE}=warn,blixard_node=debug"
+        ))
+    })?;
     // Without this, every log line would begin with the exported spans around it.
     let off = format!("{TARGET}=off").parse().expect("a directive");
     let filter = filter.add_directive(off);
+
     let layer = fmt::layer().with_writer(|| WithoutTickets(io::stderr()));
     let layer = match format {
         LogFormat::Json => layer.json().boxed(),

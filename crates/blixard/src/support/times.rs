@@ -50,13 +50,13 @@ fn split_offset(text: &str) -> (String, Option<FixedOffset>) {
     }
 
     // A sign before the first colon belongs to the date.
-    let sign = text
-        .rfind(['+', '-'])
-        .filter(|sign| text[..*sign].contains(':'));
-    match sign.and_then(|sign| Some((sign, parse_offset(&text[sign..])?))) {
-        Some((sign, offset)) => (text[..sign].to_owned(), Some(offset)),
-        None => (text.to_owned(), None),
+    if let Some(sign) = text.rfind(['+', '-'])
+        && text[..sign].contains(':')
+        && let Some(offset) = parse_offset(&text[sign..])
+    {
+        return (text[..sign].to_owned(), Some(offset));
     }
+    (text.to_owned(), None)
 }
 
 /// Parses `+02:00`, `+0200`, `+02` or `+2`.
@@ -68,20 +68,31 @@ fn parse_offset(text: &str) -> Option<FixedOffset> {
     } else {
         format!("{digits:0>4}")
     };
-    (!digits.is_empty() && complete.len() == 4).then(|| format!("{sign}{complete}").parse().ok())?
+    if digits.is_empty() || complete.len() != 4 {
+        return None;
+    }
+    format!("{sign}{complete}").parse().ok()
 }
 
 fn in_zone<Zone: TimeZone>(text: &str, zone: &Zone) -> Option<SystemTime> {
     let time = wall_clock_time(text.trim(), Local::now().with_timezone(zone).date_naive())?;
 
-    // When clocks go back, a time occurs twice, and the earlier one counts. When they go forward, it may not occur.
-    let earliest = |time: NaiveDateTime| {
-        let found = zone.from_local_datetime(&time);
-        Some(SystemTime::from(
-            found.clone().earliest()?.min(found.latest()?),
-        ))
-    };
-    earliest(time).or_else(|| earliest(time.checked_add_signed(TimeDelta::hours(1))?))
+    // When clocks go forward, a time may not occur at all.
+    earliest_in(zone, time)
+        .or_else(|| earliest_in(zone, time.checked_add_signed(TimeDelta::hours(1))?))
+}
+
+/// Returns the first moment at which the clocks of a zone show a time. When clocks go back, a time occurs twice.
+fn earliest_in<Zone: TimeZone>(zone: &Zone, time: NaiveDateTime) -> Option<SystemTime> {
+    let found = zone.from_local_datetime(&time);
+    let earliest = found.clone().earliest()?.min(found.latest()?);
+    Some(earliest.into())
+}
+
+fn time_of_day(text: &str) -> Option<NaiveTime> {
+    ["%H:%M:%S%.f", "%H:%M"]
+        .iter()
+        .find_map(|form| NaiveTime::parse_from_str(text, form).ok())
 }
 
 fn wall_clock_time(text: &str, today: NaiveDate) -> Option<NaiveDateTime> {
@@ -91,22 +102,21 @@ fn wall_clock_time(text: &str, today: NaiveDate) -> Option<NaiveDateTime> {
         "TOMORROW" => today.succ_opt(),
         _ => NaiveDate::parse_from_str(text, "%Y-%m-%d").ok(),
     };
-    let time_today = || {
-        ["%H:%M:%S%.f", "%H:%M"]
-            .iter()
-            .find_map(|form| NaiveTime::parse_from_str(text, form).ok())
-    };
-
-    let time = day
-        .map(|day| day.and_time(NaiveTime::MIN))
-        .or_else(|| Some(today.and_time(time_today()?)));
-    let time = time.or_else(|| {
+    let time = if let Some(day) = day {
+        day.and_time(NaiveTime::MIN)
+    } else if let Some(time) = time_of_day(text) {
+        today.and_time(time)
+    } else {
         FORMS
             .iter()
-            .find_map(|form| NaiveDateTime::parse_from_str(text, form).ok())
-    });
+            .find_map(|form| NaiveDateTime::parse_from_str(text, form).ok())?
+    };
+
     // A year with two digits is more likely a day, as in 14-11-23.
-    time.filter(|time| chrono::Datelike::year(time) >= 1000)
+    if chrono::Datelike::year(&time) < 1000 {
+        return None;
+    }
+    Some(time)
 }
 
 #[cfg(test)]

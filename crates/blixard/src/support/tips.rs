@@ -85,7 +85,10 @@ fn meant_at_top(root: &Command, word: &str, next: Option<&str>) -> Option<String
     let renamed = NAMES
         .iter()
         .find(|(name, _)| *name == word || *name == singular);
-    let name = renamed.map_or(singular.as_str(), |(_, own)| own);
+    let name = match renamed {
+        Some((_, own_name)) => own_name,
+        None => singular.as_str(),
+    };
     if name.contains(' ') {
         return Some(name.to_owned());
     }
@@ -98,7 +101,10 @@ fn meant_at_top(root: &Command, word: &str, next: Option<&str>) -> Option<String
         let command = meant_in(vm, word).or_else(|| meant_in(vm, &singular))?;
         return Some(format!("vm {}", command.get_name()));
     };
-    let verb = meant_in(group, next.unwrap_or("list")).map_or("--help", Command::get_name);
+    let verb = match meant_in(group, next.unwrap_or("list")) {
+        Some(command) => command.get_name(),
+        None => "--help",
+    };
     Some(format!("{name} {verb}"))
 }
 

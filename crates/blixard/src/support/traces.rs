@@ -52,8 +52,8 @@ impl Traces {
         let Some(endpoint) = &config.otlp_endpoint else {
             return Ok(None);
         };
-        let warn = |error: &str| tracing::warn!(error, "failed to send traces");
-        Self::start(endpoint, config.headers_file.clone(), name, warn)
+        let headers_file = config.headers_file.clone();
+        Self::start(endpoint, headers_file, name, warn_in_log)
             .context("tracing.otlp_endpoint")
             .map(Some)
     }
@@ -63,17 +63,11 @@ impl Traces {
     /// # Errors
     /// Fails when the endpoint is not a usable URL.
     pub(crate) fn of_command() -> anyhow::Result<Option<Self>> {
-        let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
         let Some(endpoint) = variable(ENDPOINT_VARIABLE) else {
             return Ok(None);
         };
         let headers_file = variable(HEADERS_VARIABLE).map(PathBuf::from);
-        let warn = |error: &str| {
-            output::note(&output::clean(&format!(
-                "warning: failed to send traces: {error}"
-            )))
-        };
-        Self::start(&endpoint, headers_file, "command".to_owned(), warn)
+        Self::start(&endpoint, headers_file, "command".to_owned(), warn_user)
             .context(ENDPOINT_VARIABLE)
             .map(Some)
     }
@@ -127,6 +121,22 @@ impl Traces {
     }
 }
 
+/// Returns the value of an environment variable, unless it is empty.
+fn variable(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|value| !value.is_empty())
+}
+
+#[cfg(feature = "node")]
+fn warn_in_log(error: &str) {
+    tracing::warn!(error, "failed to send traces");
+}
+
+fn warn_user(error: &str) {
+    output::note(&output::clean(&format!(
+        "warning: failed to send traces: {error}"
+    )));
+}
+
 impl Drop for Traces {
     fn drop(&mut self) {
         // A collector that does not answer must not delay the end of the process. The spans are lost then.
@@ -158,9 +168,8 @@ impl Collector {
     fn export(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let mut state = self.state.lock();
         let mut answer = Response::builder();
-        if let Some(wait) = state
-            .paused_until
-            .and_then(|end| end.checked_duration_since(Instant::now()))
+        if let Some(end) = state.paused_until
+            && let Some(wait) = end.checked_duration_since(Instant::now())
         {
             answer = answer
                 .status(StatusCode::TOO_MANY_REQUESTS)
@@ -184,8 +193,8 @@ impl Collector {
         if state.failing.replace(status) != Some(status) {
             (self.warn)(&format!("{error:#}"));
         }
-        state.paused_until =
-            rejected.and_then(|rejected| Some(Instant::now() + rejected.retry_after?));
+        let pause = rejected.and_then(|rejected| rejected.retry_after);
+        state.paused_until = pause.map(|pause| Instant::now() + pause);
         match status {
             Some(status) => Ok(answer.status(status).body(Bytes::new())?),
             None => Err(error.into()),

@@ -52,7 +52,10 @@ fn text_without_tickets(error: &mut clap::Error) -> Option<String> {
             shown = shown.replace(url, &blixard_images::without_secrets(url));
         }
     }
-    (shown != text).then_some(shown)
+    if shown == text {
+        return None;
+    }
+    Some(shown)
 }
 
 /// Prints an error about the command line, or the help that was asked for, and ends the process.

@@ -167,24 +167,26 @@ pub(crate) fn rate(text: &str) -> Result<Rate, String> {
     if text == NO_RATE || text == UNLIMITED {
         return Ok(Rate(None));
     }
-    let expected = || {
-        format!(
-            "expected a whole number with a unit, such as 500KiB/s, 20MiB/s or 1GiB/s, or {NO_RATE}"
-        )
-    };
+    let expected = format!(
+        "expected a whole number with a unit, such as 500KiB/s, 20MiB/s or 1GiB/s, or {NO_RATE}"
+    );
+
     let digits = text
         .find(|c: char| !c.is_ascii_digit())
         .unwrap_or(text.len());
     let (number, unit) = text.split_at(digits);
-    let number: u64 = number.parse().map_err(|_| expected())?;
+    let Ok(number) = number.parse::<u64>() else {
+        return Err(expected);
+    };
     let unit = unit.trim().to_ascii_lowercase();
     let unit = unit.strip_suffix("/s").unwrap_or(&unit);
     let shift = match unit.strip_suffix("ib").unwrap_or(unit) {
         "k" => 10,
         "m" => 20,
         "g" => 30,
-        _ => return Err(expected()),
+        _ => return Err(expected),
     };
+
     let rate = number
         .checked_mul(1 << shift)
         .ok_or("the rate is too high")?;
@@ -209,11 +211,10 @@ pub(crate) fn restart_policy(text: &str) -> Result<RestartPolicy, String> {
 
 /// Parses a number of replicas.
 pub(crate) fn replicas(text: &str) -> Result<u8, String> {
-    let count = text
-        .parse()
-        .ok()
-        .filter(|count| usize::from(*count) <= REPLICAS_MAX);
-    count.ok_or_else(|| format!("expected a number from 0 to {REPLICAS_MAX}"))
+    match text.parse() {
+        Ok(count) if usize::from(count) <= REPLICAS_MAX => Ok(count),
+        _ => Err(format!("expected a number from 0 to {REPLICAS_MAX}")),
+    }
 }
 
 #[cfg(test)]

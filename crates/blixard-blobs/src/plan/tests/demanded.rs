@@ -47,19 +47,19 @@ fn demanded_content_is_fetched_first_and_pauses_the_rest() {
     assert_eq!(
         plan.take(id(1), 9_000),
         Next::Wait,
-        "the rest is requested while a demanded order is under way"
+        "the rest is requested while a demanded assignment is under way"
     );
     plan.finish(second.number, 9_000);
     assert_eq!(
         plan.take(id(1), 9_001),
         Next::Wait,
-        "the rest is requested while the other demanded order is under way"
+        "the rest is requested while the other demanded assignment is under way"
     );
     plan.finish(first.number, 9_500);
-    let order = fetch(plan.take(id(1), 9_500));
+    let assignment = fetch(plan.take(id(1), 9_500));
     assert!(
-        order.ranges.is_disjoint(&first.ranges),
-        "the order repeats demanded content"
+        assignment.ranges.is_disjoint(&first.ranges),
+        "the assignment repeats demanded content"
     );
     // The rest of the piece is fetched like any other.
     plan.demand([(HASH, 40 * PIECE..41 * PIECE)].into_iter(), 9_600);
@@ -108,11 +108,11 @@ fn continuous_reads_pause_the_rest_for_a_limited_time() {
     for step in 0..1000 {
         let now_ms = step * 100;
         plan.demand([(HASH, step * 1024..step * 1024 + 1)].into_iter(), now_ms);
-        if let Some(order) = plan.take_demanded(id(1), now_ms) {
-            plan.finish(order.number, now_ms);
+        if let Some(assignment) = plan.take_demanded(id(1), now_ms) {
+            plan.finish(assignment.number, now_ms);
         }
-        if let Next::Fetch(order) = plan.take(id(1), now_ms) {
-            plan.finish(order.number, now_ms);
+        if let Next::Fetch(assignment) = plan.take(id(1), now_ms) {
+            plan.finish(assignment.number, now_ms);
             begun += 1;
         }
     }
@@ -180,7 +180,7 @@ fn expected_reads_are_fetched_after_demanded_content_and_before_the_rest() {
         None,
         "expected reads count as demanded"
     );
-    // The first order has a part of this piece, so the piece is not available yet.
+    // The first assignment has a part of this piece, so the piece is not available yet.
     let second = fetch(plan.take(id(1), 11));
     assert_eq!(
         second.ranges,
@@ -227,7 +227,7 @@ fn expected_reads_are_fetched_from_any_source_and_dropped_once_present() {
         "content is requested twice"
     );
     plan.finish(part.number, 10);
-    plan.return_order(
+    plan.return_assignment(
         other.number,
         &ChunkRanges::bytes(5 * PIECE..5 * PIECE + (16 << 10)),
         10,
@@ -275,43 +275,43 @@ fn demanded_content_is_reassigned_from_a_slow_source() {
     assert_eq!(
         plan.take(id(2), now),
         Next::Reassign(slow.number),
-        "a demanded order is not reassigned while other pieces are missing"
+        "a demanded assignment is not reassigned while other pieces are missing"
     );
-    plan.return_order(slow.number, &ChunkRanges::empty(), now);
+    plan.return_assignment(slow.number, &ChunkRanges::empty(), now);
     assert_eq!(plan.take_demanded(id(1), now), None);
-    let order = plan
+    let assignment = plan
         .take_demanded(id(2), now)
-        .expect("the order is reserved for the fast source");
-    assert_eq!(order.ranges, ChunkRanges::bytes(place..place + GROUP));
+        .expect("the assignment is reserved for the fast source");
+    assert_eq!(assignment.ranges, ChunkRanges::bytes(place..place + GROUP));
 }
 
 #[test]
-fn an_order_reassigned_to_a_farther_source_is_reserved_for_it() {
+fn an_assignment_reassigned_to_a_farther_source_is_reserved_for_it() {
     let mut plan = plan(64 * PIECE, &[(1, Tier::Near), (2, Tier::Far)]);
     let slow = fetch(plan.take(id(1), 0));
     plan.received(slow.number, 16 << 10, 1000);
     let place = slow.ranges.boundaries()[0].to_bytes() + 10 * GROUP;
     plan.demand(iter::once((HASH, place..place + 1)), 1000);
     assert_eq!(plan.take(id(2), 1000), Next::Reassign(slow.number));
-    plan.return_order(slow.number, &ChunkRanges::empty(), 1001);
+    plan.return_assignment(slow.number, &ChunkRanges::empty(), 1001);
     assert_eq!(plan.take_demanded(id(1), 1001), None);
     assert!(
         plan.take_demanded(id(2), 1001).is_some(),
-        "the reserved source gets no order"
+        "the reserved source gets no assignment"
     );
 }
 
 #[test]
-fn an_order_reserved_for_a_failed_source_is_released() {
+fn an_assignment_reserved_for_a_failed_source_is_released() {
     let mut plan = plan(64 * PIECE, &[(1, Tier::Near), (2, Tier::Near)]);
     let slow = fetch(plan.take(id(1), 0));
     plan.received(slow.number, 16 << 10, 1000);
     let place = slow.ranges.boundaries()[0].to_bytes();
     plan.demand(iter::once((HASH, place..place + 1)), 1000);
     assert_eq!(plan.take(id(2), 1000), Next::Reassign(slow.number));
-    plan.return_order(slow.number, &ChunkRanges::empty(), 1001);
+    plan.return_assignment(slow.number, &ChunkRanges::empty(), 1001);
     assert_eq!(plan.take_demanded(id(1), 1001), None);
-    // The source may still finish its other orders.
+    // The source may still finish its other assignments.
     plan.fail(id(2));
     assert!(plan.take_demanded(id(1), 1002).is_some());
 }

@@ -17,7 +17,7 @@ use crate::support::output::{self, Output, Table};
 /// Time for which a command waits for the node of the guest, and the interval at which it asks.
 const WAIT_MAX: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(100);
-/// Time in which that node repeats a failed attempt.
+/// Time in which the guest's node repeats a failed attempt.
 const RETRY_TIME: Duration = Duration::from_secs(10);
 const DAY_MS: u64 = 24 * 3600 * 1000;
 
@@ -90,7 +90,7 @@ fn latest_time(text: &str, now: UnixMs) -> Option<UnixMs> {
     Some(UnixMs(output::unix_ms(time).0 + 999))
 }
 
-/// Returns the snapshot or backup that an argument means. With a target, that is no snapshot.
+/// Returns the snapshot or backup that an argument means. With a target, only backups count.
 async fn find(
     client: &Client,
     point: &WantedPoint,
@@ -132,7 +132,7 @@ pub(super) async fn find_backup(
     Ok(AttachPoint::Backup { target, id })
 }
 
-/// Gives a point to the guest of a VM, and waits until that can read it.
+/// Gives a point to the guest of a VM, and waits until the guest can read the point.
 pub(super) async fn attach(
     client: &Client,
     vm: &VmName,
@@ -141,11 +141,12 @@ pub(super) async fn attach(
     // A second request for the same point changes nothing.
     let requested = patiently(client, async |client| client.attach_point(vm, point).await);
     let id = requested.await?.id;
-    let is_waiting = |it: &AttachmentView| it.id == id && it.state != AttachmentState::Attached;
+    let is_waiting =
+        |view: &AttachmentView| view.id == id && view.state != AttachmentState::Attached;
     let gives_up = format!("its node keeps trying, until `blixard backup detach {id} --from {vm}`");
     let read = async || patiently(client, async |client| client.attachments(vm).await).await;
     let views = wait(read, is_waiting, &gives_up).await?;
-    views.into_iter().find(|it| it.id == id).ok_or_else(|| {
+    views.into_iter().find(|view| view.id == id).ok_or_else(|| {
         let text = format!("VM {vm} has stopped, or another user has detached {id}");
         Failure::new(Exit::Conflict, text).into()
     })
@@ -156,18 +157,20 @@ impl Attach {
         let vm = &self.to;
         let point = find(client, &self.point, self.target.clone()).await?;
         let view = attach(client, vm, &point).await?;
-        let id = view.id;
 
-        let text = |view: &AttachmentView| {
-            let age = output::age(view.created_at);
-            let mut text = format!("VM {vm} has {} ({age} old), read-only:\n", described(view));
-            for disk in &view.disks {
-                text += &format!("  {}\n", output::clean(&disk.path));
-            }
-            text + &format!("`blixard backup detach {id} --from {vm}` takes it away\n")
-        };
-        self.output.show(&view, text, |view| vec![view.id])
+        let text = attached_text(vm, &view);
+        self.output.show(&view, |_| text, |view| vec![view.id])
     }
+}
+
+fn attached_text(vm: &VmName, view: &AttachmentView) -> String {
+    let id = view.id;
+    let age = output::age(view.created_at);
+    let mut text = format!("VM {vm} has {} ({age} old), read-only:\n", described(view));
+    for disk in &view.disks {
+        text += &format!("  {}\n", output::clean(&disk.path));
+    }
+    text + &format!("`blixard backup detach {id} --from {vm}` takes it away\n")
 }
 
 pub(super) async fn snapshot_named(
@@ -179,11 +182,11 @@ pub(super) async fn snapshot_named(
         Err(error) if error.code() == ErrorCode::VmNotFound => return Ok(None),
         points => points?.snapshots,
     };
-    let mut names = snapshots.into_iter().map(|it| it.name);
+    let mut names = snapshots.into_iter().map(|snapshot| snapshot.name);
     Ok(names.find(|name| name.as_str() == text))
 }
 
-/// Waits until no attachment of a VM is waiting, and returns them all. Fails if a waiting one keeps failing.
+/// Waits until no attachment of a VM is waiting, and returns all attachments. Fails if an attachment keeps failing.
 async fn wait(
     read: impl AsyncFn() -> Result<Vec<AttachmentView>, ClientError>,
     is_waiting: impl Fn(&AttachmentView) -> bool,
@@ -192,7 +195,7 @@ async fn wait(
     let begun = Instant::now();
     loop {
         let views = read().await?;
-        let Some(view) = views.iter().find(|it| is_waiting(it)) else {
+        let Some(view) = views.iter().find(|view| is_waiting(view)) else {
             return Ok(views);
         };
         let subject = format!("{} is still {}", described(view), view.state);
@@ -220,7 +223,7 @@ impl Detach {
             client.detach_point(vm, *point).await?;
         }
 
-        let is_waiting = |it: &AttachmentView| it.state == AttachmentState::Detaching;
+        let is_waiting = |view: &AttachmentView| view.state == AttachmentState::Detaching;
         let ids = output::list(&points);
         let read = async || client.attachments(vm).await;
         let text = match wait(read, is_waiting, "its node keeps trying").await {
@@ -242,29 +245,32 @@ impl Detach {
 
 pub(super) async fn list(client: &Client, vm: &VmName, output: Output) -> anyhow::Result<()> {
     let views = client.attachments(vm).await?;
-    let table = |views: &Vec<AttachmentView>| {
-        let mut table = Table::new(&["ID", "OF", "AGE", "STATE", "FETCHED", "SERIALS", "FAILURE"]);
-        for view in views {
-            let of = match (&view.snapshot, &view.target) {
-                (Some(snapshot), _) => format!("{}@{snapshot}", view.vm),
-                (None, Some(target)) => format!("{} on {target}", view.vm),
-                (None, None) => view.vm.to_string(),
-            };
-            table.row([
-                &view.id,
-                &of,
-                &output::age(view.created_at),
-                &view.state,
-                &output::bytes(view.fetched_bytes),
-                &output::list(view.disks.iter().map(|disk| &disk.serial)),
-                &view.failure.as_deref().unwrap_or("-"),
-            ]);
-        }
-        table.render()
-    };
-    output.show(&views, table, |views| {
-        views.iter().map(|it| it.id).collect()
-    })
+    output.show(
+        &views,
+        |views| table(views).render(),
+        |views| views.iter().map(|view| view.id).collect(),
+    )
+}
+
+fn table(views: &[AttachmentView]) -> Table {
+    let mut table = Table::new(&["ID", "OF", "AGE", "STATE", "FETCHED", "SERIALS", "FAILURE"]);
+    for view in views {
+        let origin = match (&view.snapshot, &view.target) {
+            (Some(snapshot), _) => format!("{}@{snapshot}", view.vm),
+            (None, Some(target)) => format!("{} on {target}", view.vm),
+            (None, None) => view.vm.to_string(),
+        };
+        table.row([
+            &view.id,
+            &origin,
+            &output::age(view.created_at),
+            &view.state,
+            &output::bytes(view.fetched_bytes),
+            &output::list(view.disks.iter().map(|disk| &disk.serial)),
+            &view.failure.as_deref().unwrap_or("-"),
+        ]);
+    }
+    table
 }
 
 fn described(view: &AttachmentView) -> String {
@@ -292,7 +298,7 @@ mod tests {
             ("before-upgrade", None),
         ] {
             let time = latest_time(text, now).map(blixard_runtime::clock::system_time);
-            let time = time.map(|it| humantime::format_rfc3339_millis(it).to_string());
+            let time = time.map(|time| humantime::format_rfc3339_millis(time).to_string());
             assert_eq!(time.as_deref(), expected, "{text}");
         }
     }

@@ -35,16 +35,14 @@ impl TryFrom<String> for FixedPoint {
     type Error = &'static str;
 
     fn try_from(text: String) -> Result<Self, Self::Error> {
-        let point = match text.split_once('@') {
-            Some((vm, name)) => {
-                let names = vm.parse().ok().zip(name.parse().ok());
-                names.map(|(vm, name)| Self::Snapshot(vm, name))
+        if let Some((vm, name)) = text.split_once('@') {
+            if let (Ok(vm), Ok(name)) = (vm.parse(), name.parse()) {
+                return Ok(Self::Snapshot(vm, name));
             }
-            None => text.parse().ok().map(Self::Backup),
-        };
-        point.ok_or(
-            "expected a snapshot as VM@NAME, or the id of a backup from `blixard backup list`",
-        )
+        } else if let Ok(id) = text.parse() {
+            return Ok(Self::Backup(id));
+        }
+        Err("expected a snapshot as VM@NAME, or the id of a backup from `blixard backup list`")
     }
 }
 
@@ -90,7 +88,7 @@ impl AttachmentEntry {
         }
         let views = patiently(client, async |client| client.attachments(&self.to).await).await?;
         let mut views = views.into_iter();
-        Ok(views.find(|it| it.state != AttachmentState::Detaching && self.describes(it)))
+        Ok(views.find(|view| view.state != AttachmentState::Detaching && self.describes(view)))
     }
 
     /// Returns the request for the point, and fails if there is no such point.
@@ -115,7 +113,7 @@ impl AttachmentEntry {
         Ok(self.to.in_project(&client.home_project().await?))
     }
 
-    /// Gives the point to the guest, and waits until that can read it.
+    /// Gives the point to the guest, and waits until the guest can read the point.
     pub(in crate::commands) async fn write(
         &self,
         client: &Client,

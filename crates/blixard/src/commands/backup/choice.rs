@@ -1,7 +1,7 @@
 //! Chooses the backup that a user means by an id or by the name of a VM.
 //!
 //! A name may fit the backups of several VMs, and a VM may have backups from several clusters. A restore replaces a
-//! disk, so it never guesses between them.
+//! disk, so this module never guesses between such series.
 
 use anyhow::bail;
 use blixard_core::{Backup, UnixMs, VmId, VmName};
@@ -18,7 +18,7 @@ const LISTED_MAX: usize = 10;
 pub(super) struct Surroundings {
     /// Short id of the cluster.
     pub(super) cluster: Option<String>,
-    /// Its VMs.
+    /// The VMs of the cluster.
     pub(super) vms: Vec<(VmId, VmName)>,
     /// True if the restore leaves all existing VMs as they are.
     pub(super) creates_vm: bool,
@@ -32,23 +32,23 @@ impl Surroundings {
         Some(name)
     }
 
-    /// Returns the backup that an argument means. `found` has those that fit it, the oldest first.
+    /// Returns the backup that an argument means. `found` has the backups that fit the argument, the oldest first.
     pub(super) fn choose(&self, wanted: &Wanted, mut found: Vec<Listed>) -> anyhow::Result<Listed> {
         if let Wanted::Vm(name) = wanted {
             self.keep_one_series(name, &mut found)?;
-            // The time of such a backup is unknown, so an older one must not be taken for the newest.
-            if let Some(damaged) = found.iter().find(|it| it.backup.damage.is_some()) {
+            // The time of a damaged backup is unknown, so an older backup must not be taken for the newest.
+            if let Some(damaged) = found.iter().find(|listed| listed.backup.damage.is_some()) {
                 let id = damaged.backup.id;
                 let text = format!("backup {id} is damaged, and may be the newest");
                 let next_step = "choose a backup from `blixard backup list` by its id";
                 bail!(Failure::new(Exit::Damaged, text).next_step(next_step));
             }
-            if let Some(latest) = self.latest_time.filter(|_| !found.is_empty()) {
-                found.retain(|it| {
-                    it.backup
-                        .point
-                        .as_ref()
-                        .is_some_and(|it| it.created_at <= latest)
+            if let Some(latest) = self.latest_time
+                && !found.is_empty()
+            {
+                found.retain(|listed| match &listed.backup.point {
+                    Some(point) => point.created_at <= latest,
+                    None => false,
                 });
                 if found.is_empty() {
                     let text = format!("all backups of VM {name} are newer than that");
@@ -63,10 +63,15 @@ impl Surroundings {
     /// Keeps the backups that one cluster has made of one VM.
     fn keep_one_series(&self, name: &VmName, found: &mut Vec<Listed>) -> anyhow::Result<()> {
         // The node has chosen the backups of one project, in which the name is meant.
-        let listed = found.iter().find_map(|it| it.backup.vm.as_ref());
-        let name = &listed.map_or(name.clone(), |it| name.in_project(&it.project_name()));
-        let present = self.vms.iter().find(|(_, own)| own == name);
-        let present = present.map(|(id, _)| *id);
+        let name = &match found.iter().find_map(|listed| listed.backup.vm.as_ref()) {
+            Some(listed_name) => name.in_project(&listed_name.project_name()),
+            None => name.clone(),
+        };
+        let present = self
+            .vms
+            .iter()
+            .find(|(_, present_name)| present_name == name)
+            .map(|(id, _)| *id);
         prefer(found, |backup| Some(backup.vm_id) == present);
         prefer(found, |backup| backup.cluster == self.cluster);
 
@@ -93,8 +98,11 @@ impl Surroundings {
     }
 
     fn ambiguity(&self, problem: &str, series: &[&Backup]) -> anyhow::Error {
-        let listed = series.iter().take(LISTED_MAX);
-        let listed = Vec::from_iter(listed.map(|it| described(it, self.cluster.as_deref())));
+        let listed: Vec<String> = series
+            .iter()
+            .take(LISTED_MAX)
+            .map(|backup| described(backup, self.cluster.as_deref()))
+            .collect();
         let text = format!("{problem}: {}", listed.join("; "));
         let next_step = "name one by its id; `blixard backup list` shows all";
         Failure::new(Exit::Conflict, text)
@@ -103,7 +111,7 @@ impl Surroundings {
     }
 }
 
-/// Keeps only the backups with a property, if there is one.
+/// Keeps only the preferred backups, unless no backup is preferred.
 fn prefer(found: &mut Vec<Listed>, is_preferred: impl Fn(&Backup) -> bool) {
     if found.iter().any(|listed| is_preferred(&listed.backup)) {
         found.retain(|listed| is_preferred(&listed.backup));
@@ -113,8 +121,10 @@ fn prefer(found: &mut Vec<Listed>, is_preferred: impl Fn(&Backup) -> bool) {
 fn newest_of_each_series(found: &[Listed]) -> Vec<&Backup> {
     let mut newest: Vec<&Backup> = Vec::new();
     for Listed { backup, .. } in found.iter().rev() {
-        let is_same = |it: &&Backup| it.vm_id == backup.vm_id && it.cluster == backup.cluster;
-        if !newest.iter().any(is_same) {
+        let is_known_series = newest
+            .iter()
+            .any(|newer| newer.vm_id == backup.vm_id && newer.cluster == backup.cluster);
+        if !is_known_series {
             newest.push(backup);
         }
     }
@@ -151,8 +161,8 @@ mod tests {
         let found = (0..).zip(backups).map(listed).collect();
         let chosen = surroundings.choose(&"db".parse().unwrap(), found);
         chosen
-            .map(|it| it.backup.id.0[0])
-            .map_err(|it| it.to_string())
+            .map(|chosen| chosen.backup.id.0[0])
+            .map_err(|error| error.to_string())
     }
 
     #[test]

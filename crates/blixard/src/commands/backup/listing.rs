@@ -43,8 +43,8 @@ impl Listing {
             target: target.cloned(),
             backup,
         }));
-        let time_of = |listed: &Listed| Some(listed.backup.point.as_ref()?.created_at);
-        self.found.sort_by_key(time_of);
+        self.found
+            .sort_by_key(|listed| listed.backup.point.as_ref().map(|point| point.created_at));
 
         // A clock may have been wrong, so stamps order the backups of each VM among the places that they have.
         let mut series: BTreeMap<_, Vec<usize>> = BTreeMap::new();
@@ -70,7 +70,13 @@ impl Listing {
     ) -> anyhow::Result<Self> {
         let targets = match target {
             Some(target) => vec![target],
-            None => Vec::from_iter(client.targets().await?.into_iter().map(|it| it.name)),
+            None => Vec::from_iter(
+                client
+                    .targets()
+                    .await?
+                    .into_iter()
+                    .map(|target| target.name),
+            ),
         };
         if targets.is_empty() {
             let failure = Failure::new(Exit::NotFound, "the cluster has no target for backups");
@@ -81,8 +87,9 @@ impl Listing {
         for target in &targets {
             let backups = if verifies {
                 let bar = NodeBar::start(target.as_str());
-                let show = |progress: &_| bar.show(progress);
-                client.verify_backups(target, filter, &show).await
+                client
+                    .verify_backups(target, filter, &|progress| bar.show(progress))
+                    .await
             } else {
                 client.backups(target, filter).await
             };
@@ -133,23 +140,24 @@ pub(super) fn table(found: &[Listed], is_verified: bool, own_cluster: Option<&st
     ]);
     table.may_drop(&["GUEST", "ADDED", "KIND", "DATA"]);
     for Listed { target, backup } in found {
-        let time = backup.point.as_ref().map(|point| {
+        let point = backup.point.as_ref();
+        let time = point.map(|point| {
             humantime::format_rfc3339_seconds(blixard_runtime::clock::system_time(point.created_at))
         });
-        let kind = backup.point.as_ref().map(|_| {
-            if backup.is_scheduled {
-                "scheduled"
-            } else {
-                "manual"
-            }
-        });
-        let state =
-            backup
-                .damage
-                .as_deref()
-                .unwrap_or(if is_verified { "verified" } else { "complete" });
-        let cluster = backup.cluster.as_deref();
-        let cluster = cluster.map(|it| if Some(it) == own_cluster { "this" } else { it });
+        let kind = match point {
+            Some(_) if backup.is_scheduled => Some("scheduled"),
+            Some(_) => Some("manual"),
+            None => None,
+        };
+        let state = match backup.damage.as_deref() {
+            Some(damage) => damage,
+            None if is_verified => "verified",
+            None => "complete",
+        };
+        let cluster = match backup.cluster.as_deref() {
+            Some(cluster) if Some(cluster) == own_cluster => Some("this"),
+            other => other,
+        };
         table.row([
             &backup.id,
             &output::list(&backup.vm),
@@ -157,19 +165,9 @@ pub(super) fn table(found: &[Listed], is_verified: bool, own_cluster: Option<&st
             &output::list(target),
             &output::list(time),
             &output::list(kind),
-            &output::list(backup.point.as_ref().map(|point| point.consistency)),
-            &output::list(
-                backup
-                    .point
-                    .as_ref()
-                    .map(|point| output::bytes(point.data_bytes)),
-            ),
-            &output::list(
-                backup
-                    .point
-                    .as_ref()
-                    .map(|point| output::bytes(point.added_bytes)),
-            ),
+            &output::list(point.map(|point| point.consistency)),
+            &output::list(point.map(|point| output::bytes(point.data_bytes))),
+            &output::list(point.map(|point| output::bytes(point.added_bytes))),
             &state,
         ]);
     }

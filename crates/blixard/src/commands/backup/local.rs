@@ -61,15 +61,15 @@ pub(super) async fn survey(
     let mut selection = Selection::default();
     selection.vm = filter.vm.clone();
     selection.backup = filter.backup;
-    let work = move |repository: &Repository, progress: &Progress| {
+    read(target, "reading", move |repository, progress| {
         let mut backups = Vec::new();
         repository.survey(&selection, reads_chunks, progress, &mut |backup| {
             backups.push(backup);
             Ok(())
         })?;
         Ok(backups)
-    };
-    read(target, "reading", work).await
+    })
+    .await
 }
 
 /// Writes the files of a backup to a new folder, whole or not at all. Returns their paths.
@@ -123,11 +123,11 @@ fn write_files(
 
     let mut base = None;
     for file in manifest.vm.image_files() {
-        let under_disk = manifest
-            .vm
-            .image
-            .disk()
-            .filter(|disk| disk.part == file.part && !manifest.vm.boot_mode.cdrom);
+        // The image's disk gets no file of its own: it is merged into the VM's disk, unless the VM boots from a CD.
+        let under_disk = match manifest.vm.image.disk() {
+            Some(disk) if disk.part == file.part && !manifest.vm.boot_mode.cdrom => Some(disk),
+            _ => None,
+        };
         let mut output = if under_disk.is_some() {
             tempfile::tempfile_in(folder)?
         } else {
@@ -150,35 +150,31 @@ fn write_files(
 
     let firmware = blixard_disks::flatten(
         base.as_ref(),
-        &mut store.pieces(&manifest, &|it| it.is_none(), progress)?,
+        &mut store.pieces(&manifest, &|volume| volume.is_none(), progress)?,
         &disk,
     )?;
-    for serial in manifest
-        .point
-        .volumes
-        .iter()
-        .map(|volume| volume.serial.as_str())
-    {
-        let mut pieces = store.pieces(&manifest, &|it| it == Some(serial), progress)?;
+    for volume in &manifest.point.volumes {
+        let serial = volume.serial.as_str();
+        let mut pieces = store.pieces(&manifest, &|wanted| wanted == Some(serial), progress)?;
         blixard_disks::flatten(
             None,
             &mut pieces,
             &create(&format!("volume-{serial}.qcow2"))?,
         )?;
     }
+
     // The definition of a newer release is no reason to keep the disk back.
-    let definition = manifest
-        .vm
-        .definition()
-        .ok()
-        .map(|definition| serde_json::to_vec_pretty(&definition))
-        .transpose()?;
+    let definition = match manifest.vm.definition() {
+        Ok(definition) => Some(serde_json::to_vec_pretty(&definition)?),
+        Err(_) => None,
+    };
     let firmware = firmware
         .into_iter()
         .map(|(file, content)| (file.name(), content));
     for (name, content) in firmware.chain(definition.map(|content| ("definition.json", content))) {
-        create(name)
-            .and_then(|mut file| file.write_all(&content).and_then(|()| file.sync_all()))?;
+        let mut file = create(name)?;
+        file.write_all(&content)?;
+        file.sync_all()?;
     }
     Ok(names)
 }

@@ -125,7 +125,7 @@ impl Access {
     }
 }
 
-/// Reads the beginning of a file. One that is not text counts as empty.
+/// Reads the beginning of a file. A file that is not text counts as empty.
 fn read_text(path: &Path) -> anyhow::Result<String> {
     let mut bytes = Vec::new();
     let read = std::fs::File::open(path)
@@ -182,14 +182,15 @@ pub(super) fn is_free_for_key(path: &Path) -> bool {
 
 /// Creates a key file that only its owner can read.
 pub(super) fn write_key_file(path: &Path, content: &str) -> anyhow::Result<()> {
-    let write = || {
-        let mut file = std::fs::File::options()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(path)?;
-        file.write_all(content.as_bytes())?;
-        file.sync_all()
-    };
-    write().with_context(|| format!("create the key file {}", path.display()))
+    write_private(path, content).with_context(|| format!("create the key file {}", path.display()))
+}
+
+fn write_private(path: &Path, content: &str) -> std::io::Result<()> {
+    let mut file = std::fs::File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)?;
+    file.write_all(content.as_bytes())?;
+    file.sync_all()
 }

@@ -199,13 +199,16 @@ impl FromStr for Wanted {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let expected = |_| {
+        if let Ok(id) = text.parse() {
+            return Ok(Self::Backup(id));
+        }
+        if let Ok(name) = text.parse() {
+            return Ok(Self::Vm(name));
+        }
+        Err(
             "expected the id of a backup or the name of a VM, as `blixard backup list` shows them"
-                .to_owned()
-        };
-        text.parse()
-            .map(Self::Backup)
-            .or_else(|_| text.parse().map(Self::Vm).map_err(expected))
+                .to_owned(),
+        )
     }
 }
 
@@ -352,7 +355,10 @@ async fn survey(node: &NodeAddress, arguments: Survey, verifies: bool) -> anyhow
         }
     };
     let found = &listing.found;
-    if let Some(wanted) = wanted.filter(|_| verifies && found.is_empty()) {
+    if let Some(wanted) = wanted
+        && verifies
+        && found.is_empty()
+    {
         listing.require_all_targets("and may have it")?;
         bail!(wanted.not_found());
     }
@@ -419,10 +425,12 @@ async fn restore(client: &Client, arguments: Restore) -> anyhow::Result<()> {
     };
     let (target, backup) = choose(client, &backup, target, &mut surroundings).await?;
     let what = described(&backup, surroundings.cluster.as_deref());
-    match surroundings
-        .name_of(backup.vm_id)
-        .filter(|_| name.is_none())
-    {
+    // With a new name, the restore replaces no disk.
+    let replaced_vm = match name {
+        Some(_) => None,
+        None => surroundings.name_of(backup.vm_id),
+    };
+    match replaced_vm {
         Some(vm) if confirmation.will_ask() => {
             let question = format!("This replaces the disk of VM {vm} by {what}. Restore?");
             confirmation.ask(&question).await?;
@@ -457,11 +465,12 @@ async fn show(
         target: Some(target),
         backup,
     };
-    let text = |listed: &Listed| {
-        let cluster = surroundings.cluster.as_deref();
-        listing::table(std::slice::from_ref(listed), false, cluster).render_as_pairs()
-    };
-    output.show(&listed, text, |listed| vec![listed.backup.id])
+    let cluster = surroundings.cluster.as_deref();
+    output.show(
+        &listed,
+        |listed| listing::table(std::slice::from_ref(listed), false, cluster).render_as_pairs(),
+        |listed| vec![listed.backup.id],
+    )
 }
 
 async fn delete(client: &Client, id: PointId, arguments: &Delete) -> anyhow::Result<()> {

@@ -97,7 +97,7 @@ pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
     match verb {
         Verb::Add(arguments) => add(client, arguments).await,
         Verb::List { output } => {
-            let targets = listing::sorted(client.targets().await?, |it| it.name.as_str());
+            let targets = listing::sorted(client.targets().await?, |target| target.name.as_str());
             TARGETS.list(&targets, output)
         }
         Verb::Show { name, output } => {
@@ -135,7 +135,10 @@ async fn delete(
 ) -> anyhow::Result<()> {
     if confirmation.will_ask() {
         let targets = client.targets().await?;
-        if targets.iter().any(|it| it.name == name && it.is_encrypted) {
+        if targets
+            .iter()
+            .any(|target| target.name == name && target.is_encrypted)
+        {
             let question = format!(
                 "This erases the cluster's key of target {name}. Without your key file, its backups can never \
                          be read again; `blixard backup target export-key {name}` writes that file. Remove?"
@@ -190,7 +193,7 @@ async fn add(client: &Client, arguments: Add) -> anyhow::Result<()> {
     let targets = client.targets().await?;
     let has_key = targets
         .iter()
-        .any(|it| it.name == name && it.location == target.location && it.is_encrypted);
+        .any(|known| known.name == name && known.location == target.location && known.is_encrypted);
 
     let mut key_file = None;
     if !no_encryption {
@@ -204,12 +207,12 @@ async fn add(client: &Client, arguments: Add) -> anyhow::Result<()> {
     }
     target.key = key_file.as_deref().map(read_key).transpose()?;
     if let Err(error) = client.add_target(&name, &target).await {
-        // After any other error, a repository may have this key.
-        use FaultKind::{BadRequest, Conflict, Forbidden};
-        if !has_key
-            && matches!(&error, ClientError::Fault(fault) if matches!(fault.kind, BadRequest | Conflict | Forbidden))
+        // After any error but a refusal, a repository may have the new key, so its file must stay.
+        if let Some(path) = new_file
+            && !has_key
+            && is_refusal(&error)
         {
-            new_file.map(std::fs::remove_file).transpose()?;
+            std::fs::remove_file(path)?;
         }
         return Err(error.into());
     }
@@ -234,6 +237,16 @@ async fn add(client: &Client, arguments: Add) -> anyhow::Result<()> {
     let key_file = key_file.as_ref().map(|path| path.display().to_string());
     let answer = json!({ "added": name, "key_file": key_file, "warnings": warnings });
     output.show(&answer, |_| text, |_| vec![&name])
+}
+
+fn is_refusal(error: &ClientError) -> bool {
+    let ClientError::Fault(fault) = error else {
+        return false;
+    };
+    matches!(
+        fault.kind,
+        FaultKind::BadRequest | FaultKind::Conflict | FaultKind::Forbidden
+    )
 }
 
 const TARGETS: listing::Kind<TargetView> = listing::Kind {

@@ -61,14 +61,15 @@ pub(super) async fn export(
         written = writing => written,
         () = interrupted => Err(Failure::new(Exit::Interrupted, "the export was interrupted").into()),
     };
-    // If a value cannot be fetched, or the user interrupts the export, those before it are still exported.
+    // If a value cannot be fetched, or the user interrupts the export, the earlier values are still exported.
     commit(replacements)?;
     written?;
-    let text = |entries: &Vec<EntryView>| match entries.len() {
+
+    let text = match entries.len() {
         1 => format!("exported 1 key to {}\n", folder.display()),
         keys => format!("exported {keys} keys to {}\n", folder.display()),
     };
-    output.show(&entries, text, |entries| keys_of(entries))
+    output.show(&entries, |_| text, |entries| keys_of(entries))
 }
 
 /// Returns a question if the export replaces files.
@@ -117,12 +118,15 @@ fn path_in(folder: &Path, key: &DocumentKey) -> anyhow::Result<PathBuf> {
 /// the folder's key first.
 fn conflicting_keys(entries: &[EntryView]) -> Option<(&str, &str)> {
     let keys: BTreeSet<&str> = entries.iter().map(|entry| entry.key.as_str()).collect();
-    keys.iter().copied().find_map(|key| {
-        let mut folders = key.match_indices('/').map(|(end, _)| &key[..end]);
-        folders
-            .find(|folder| keys.contains(folder))
-            .map(|folder| (folder, key))
-    })
+    for &key in &keys {
+        for (end, _) in key.match_indices('/') {
+            let folder = &key[..end];
+            if keys.contains(folder) {
+                return Some((folder, key));
+            }
+        }
+    }
+    None
 }
 
 #[cfg(test)]

@@ -53,6 +53,7 @@ pub(super) fn write(
     let settings = settings.unwrap_or_else(|error| format!("{error:#}").into());
     let findings = serde_json::to_value(checkups).context("encode the findings")?;
     let version = serde_json::json!({ "version": env!("CARGO_PKG_VERSION") });
+
     let mut archive = Vec::new();
     let own = [
         ("findings.json", findings),
@@ -70,6 +71,7 @@ pub(super) fn write(
     }
     // Two empty blocks mark the end of a tar archive.
     archive.resize(archive.len() + 2 * BLOCK_BYTES, 0);
+
     let opened = OpenOptions::new().write(true).create_new(true).open(file);
     let mut opened =
         opened.map_err(|error| Failure::usage(format!("write {}: {error}", file.display())))?;
@@ -81,20 +83,24 @@ pub(super) fn write(
 /// Adds a file to a tar archive, in the ustar format.
 fn add(archive: &mut Vec<u8>, name: &str, content: &[u8]) {
     let mut head = [0_u8; BLOCK_BYTES];
-    let mut put =
-        |at: usize, text: &str| head[at..at + text.len()].copy_from_slice(text.as_bytes());
-    put(0, name);
-    put(100, "0000644\0");
-    put(108, "0000000\0");
-    put(116, "0000000\0");
-    put(124, &format!("{:011o}\0", content.len()));
-    put(136, &format!("{:011o}\0", output::now().0 / 1000));
-    // The checksum is computed with blanks in its own field.
-    put(148, "        ");
-    put(156, "0");
-    put(257, "ustar\x0000");
+    let size = format!("{:011o}\0", content.len());
+    let modified = format!("{:011o}\0", output::now().0 / 1000);
+    for (offset, field) in [
+        (0, name),
+        (100, "0000644\0"), // mode
+        (108, "0000000\0"), // owner
+        (116, "0000000\0"), // group
+        (124, size.as_str()),
+        (136, modified.as_str()),
+        (148, "        "), // the checksum is computed with blanks in its own field
+        (156, "0"),        // a regular file
+        (257, "ustar\x0000"), // format and version
+    ] {
+        head[offset..offset + field.len()].copy_from_slice(field.as_bytes());
+    }
     let sum: u32 = head.iter().map(|byte| u32::from(*byte)).sum();
     head[148..156].copy_from_slice(format!("{sum:06o}\0 ").as_bytes());
+
     archive.extend(head);
     archive.extend(content);
     archive.resize(archive.len().next_multiple_of(BLOCK_BYTES), 0);
@@ -105,23 +111,24 @@ fn redact(text: &str) -> String {
     let mut clean = String::with_capacity(text.len());
     let mut rest = text;
     while let Some(first) = rest.chars().next() {
-        let word = rest
+        let word_len = rest
             .find(|c: char| !c.is_ascii_alphanumeric())
             .unwrap_or(rest.len());
-        if word > WORD_CHARS_MAX {
+        if word_len > WORD_CHARS_MAX {
             clean.push_str(&rest[..KEPT_CHARS]);
             clean.push('…');
         } else {
-            clean.push_str(&rest[..word]);
+            clean.push_str(&rest[..word_len]);
         }
-        rest = &rest[word..];
+        rest = &rest[word_len..];
         if let Some(after) = rest.strip_prefix("://") {
             clean.push_str("://");
             let authority_end = after.find(['/', '"', ' ', '\n']).unwrap_or(after.len());
-            rest = after[..authority_end]
-                .rfind('@')
-                .map_or(after, |at| &after[at + 1..]);
-        } else if word == 0 {
+            rest = match after[..authority_end].rfind('@') {
+                Some(at) => &after[at + 1..],
+                None => after,
+            };
+        } else if word_len == 0 {
             clean.push(first);
             rest = &rest[first.len_utf8()..];
         }

@@ -3,9 +3,7 @@
 use std::time::Duration;
 
 use anyhow::bail;
-use blixard_api::{
-    CachedView, Client, CollectedView, NodeCacheView, VerificationView, VerifiedState,
-};
+use blixard_api::{CachedView, Client, NodeCacheView, VerificationView, VerifiedState};
 use blixard_core::{ImageName, NodeId};
 
 use crate::failure::{Exit, Failure};
@@ -35,14 +33,15 @@ pub(super) async fn show(
             ));
         }
     }
-    let names = |views: &Vec<NodeCacheView>| {
-        views
-            .iter()
-            .flat_map(|view| &view.images)
-            .map(|cached| cached.image.clone())
-            .collect()
-    };
-    output.show(&views, |views| caches(views), names)
+    output.show(&views, |views| caches(views), |views| image_names(views))
+}
+
+fn image_names(views: &[NodeCacheView]) -> Vec<ImageName> {
+    views
+        .iter()
+        .flat_map(|view| &view.images)
+        .map(|cached| cached.image.clone())
+        .collect()
 }
 
 /// Returns why an image stays, or when it is evicted.
@@ -57,11 +56,11 @@ pub(super) fn why(cached: &CachedView) -> String {
 fn caches(views: &[NodeCacheView]) -> String {
     let mut table = Table::new(&["HOST", "IMAGE", "SIZE", "LAST USED", "WHY"]);
     for view in views {
-        let limit = view.max_bytes.map_or_else(
-            || "no limit".to_owned(),
-            |limit| format!("limit {}", output::bytes(limit)),
-        );
-        let note = view.silent.as_deref().unwrap_or(&limit);
+        let note = match (&view.silent, view.max_bytes) {
+            (Some(reason), _) => reason.clone(),
+            (None, Some(limit)) => format!("limit {}", output::bytes(limit)),
+            (None, None) => "no limit".to_owned(),
+        };
         let used = if view.silent.is_some() {
             String::new()
         } else {
@@ -90,15 +89,11 @@ pub(super) async fn collect(
     output: Output,
 ) -> anyhow::Result<()> {
     let collected = client.collect(node).await?;
-    let text = |collected: &CollectedView| {
-        let freed = output::bytes(collected.freed_bytes);
-        let used = output::bytes(collected.used_bytes);
-        format!(
-            "node {} freed {freed}; its images use {used}\n",
-            collected.node
-        )
-    };
-    output.show(&collected, text, |collected| vec![collected.node])
+    let node = collected.node;
+    let freed = output::bytes(collected.freed_bytes);
+    let used = output::bytes(collected.used_bytes);
+    let text = format!("node {node} freed {freed}; its images use {used}\n");
+    output.show(&collected, |_| text, |_| vec![node])
 }
 
 /// Pins or unpins an image on a node.
@@ -136,18 +131,19 @@ pub(super) async fn verify(
         let text = format!("no node has a complete copy of image {name}");
         bail!(Failure::new(Exit::Damaged, text).next_step(IMPORT_AGAIN));
     }
+
     let mut views = Vec::new();
     for holder in &holders {
         views.push(client.verify(name, Some(*holder)).await?);
     }
+
     let line = StatusLine::start();
     while views
         .iter()
         .any(|view| view.state == VerifiedState::Running)
     {
-        let (done, total) = views.iter().fold((0, 0), |(done, total), view| {
-            (done + view.bytes_done, total + view.bytes_total)
-        });
+        let done = views.iter().map(|view| view.bytes_done).sum();
+        let total = views.iter().map(|view| view.bytes_total).sum();
         line.set(&format!(
             "verified {} of {}",
             output::bytes(done),
@@ -162,6 +158,7 @@ pub(super) async fn verify(
         }
     }
     drop(line);
+
     output.show(
         &views,
         |views| verdicts(views),

@@ -45,25 +45,30 @@ fn copies(
         .map(|node| held_copy(image, *node, caches))
         .collect();
     for view in queues {
-        let is_of_image = |queued: &&QueuedView| queued.image_id == image.id;
         // An image that has just arrived stays in the queue for a moment.
         if image.holders.contains(&view.node) {
             continue;
         }
-        if let Some(queued) = view.transfers.iter().find(is_of_image) {
+        let queued = view
+            .transfers
+            .iter()
+            .find(|queued| queued.image_id == image.id);
+        let wait_reason = view
+            .silent
+            .as_deref()
+            .unwrap_or("the node has not begun yet");
+
+        if let Some(queued) = queued {
             copies.push(queued_copy(image, view.node, queued, wanted));
         } else if let Some(ahead) = image
             .prefetches
             .iter()
             .find(|ahead| ahead.node == view.node)
         {
-            let waits = view
-                .silent
-                .clone()
-                .unwrap_or_else(|| "the node has not begun yet".to_owned());
-            let (state, more) = match ahead.refused {
-                true => ("refused", "there is no room for it".to_owned()),
-                false => ("ahead", waits),
+            let (state, more) = if ahead.refused {
+                ("refused", "there is no room for it")
+            } else {
+                ("ahead", wait_reason)
             };
             let why = format!("{}; {more}", purpose(image, view.node, "prefetch", wanted));
             copies.push(Copy {
@@ -74,11 +79,8 @@ fn copies(
                 why,
             });
         } else if image.wanted.contains(&view.node) {
-            let silent = view
-                .silent
-                .clone()
-                .unwrap_or_else(|| "the node has not begun yet".to_owned());
-            let why = format!("{}; {silent}", purpose(image, view.node, "copy", wanted));
+            let purpose = purpose(image, view.node, "copy", wanted);
+            let why = format!("{purpose}; {wait_reason}");
             copies.push(Copy {
                 node: view.node,
                 state: "wanted",
@@ -93,19 +95,10 @@ fn copies(
 }
 
 fn held_copy(image: &ImageView, node: NodeId, caches: &[NodeCacheView]) -> Copy {
-    let cached = caches.iter().find(|view| view.node == node);
-    let here = cached.and_then(|view| {
-        view.images
-            .iter()
-            .find(|cached| cached.image_id == image.id)
-    });
-    let why = match (here, cached.and_then(|view| view.silent.clone())) {
-        _ if image.unreachable.contains(&node) => {
-            "the node does not answer: no other node can fetch it from there".to_owned()
-        }
-        (_, Some(silent)) => silent,
-        (Some(here), None) => super::cache::why(here),
-        (None, None) => String::new(),
+    let why = if image.unreachable.contains(&node) {
+        "the node does not answer: no other node can fetch it from there".to_owned()
+    } else {
+        why_cached(image, node, caches).unwrap_or_default()
     };
     Copy {
         node,
@@ -116,15 +109,25 @@ fn held_copy(image: &ImageView, node: NodeId, caches: &[NodeCacheView]) -> Copy 
     }
 }
 
+/// Returns why a node keeps an image, or why the node's cache is unknown.
+fn why_cached(image: &ImageView, node: NodeId, caches: &[NodeCacheView]) -> Option<String> {
+    let cache = caches.iter().find(|cache| cache.node == node)?;
+    if let Some(reason) = &cache.silent {
+        return Some(reason.clone());
+    }
+    let cached = cache
+        .images
+        .iter()
+        .find(|cached| cached.image_id == image.id)?;
+    Some(super::cache::why(cached))
+}
+
 fn purpose(image: &ImageView, node: NodeId, priority: &str, wanted: u8) -> String {
     match priority {
-        "prefetch" => {
-            let ahead = image.prefetches.iter().find(|ahead| ahead.node == node);
-            ahead.map_or_else(
-                || "ahead of need".to_owned(),
-                |ahead| format!("ahead of need: {}", ahead.reason),
-            )
-        }
+        "prefetch" => match image.prefetches.iter().find(|ahead| ahead.node == node) {
+            Some(ahead) => format!("ahead of need: {}", ahead.reason),
+            None => "ahead of need".to_owned(),
+        },
         "guest" => "a guest there reads it".to_owned(),
         "vm" => "a vm there waits for it".to_owned(),
         "operator" => "requested there".to_owned(),

@@ -29,7 +29,9 @@ impl FromStr for ImageArgument {
     fn from_str(text: &str) -> Result<Self, String> {
         if Reference::is_meant(text) {
             let reference = text.parse::<Reference>();
-            return reference.map(Self::Reference).map_err(|it| it.to_string());
+            return reference
+                .map(Self::Reference)
+                .map_err(|error| error.to_string());
         }
         let hint = match text.contains([':', '/']) {
             true => {
@@ -38,7 +40,8 @@ impl FromStr for ImageArgument {
             false => "",
         };
         let name = text.parse::<ImageName>();
-        name.map(Self::Name).map_err(|it| format!("{it}{hint}"))
+        name.map(Self::Name)
+            .map_err(|error| format!("{error}{hint}"))
     }
 }
 
@@ -54,8 +57,8 @@ impl ImageArgument {
         }
     }
 
-    /// Returns the name of the image in the cluster. It imports the present content of a reference, unless the cluster
-    /// has that. The default architecture is that of the hosts.
+    /// Returns the name of the image in the cluster. Imports the present content of a reference, unless the cluster has
+    /// that content. The default architecture is that of the hosts.
     pub(in crate::commands) async fn provide(
         &self,
         client: &Client,
@@ -76,10 +79,9 @@ impl ImageArgument {
         let name: ImageName = format!("{}-{digits:.DIGITS$}", self.short_name()?).parse()?;
 
         let wanted = container::cmdline(&id);
-        let has_content = |manifest: &Manifest| matches!(manifest, Manifest::Kernel { cmdline, .. } if *cmdline == wanted);
         let mut images = client.images().await?;
         // A containerDisk does not show its origin, except by its name.
-        images.retain(|image| has_content(&image.manifest) || image.name == name);
+        images.retain(|image| has_cmdline(&image.manifest, &wanted) || image.name == name);
         // A later import has a newer kernel.
         if let Some(newest) = images.into_iter().max_by_key(|image| image.added_at) {
             return Ok(newest.name);
@@ -90,4 +92,8 @@ impl ImageArgument {
         let image = pull::import(client, &name, &pinned, architecture, purpose, Host::Node).await?;
         Ok(image.name)
     }
+}
+
+fn has_cmdline(manifest: &Manifest, wanted: &str) -> bool {
+    matches!(manifest, Manifest::Kernel { cmdline, .. } if cmdline == wanted)
 }

@@ -131,6 +131,7 @@ impl NodeSettings {
             None => {}
         }
         layers = layers.environment(variables)?;
+
         let data_dir = match &self.data_dir {
             Some(path) => Some(
                 path.to_str()
@@ -139,7 +140,6 @@ impl NodeSettings {
             ),
             None => None,
         };
-        let some_of = |items: &[String]| (!items.is_empty()).then(|| items.join(","));
         let labels: Vec<String> = self
             .labels
             .iter()
@@ -150,14 +150,14 @@ impl NodeSettings {
             ("--id", "id", self.id.map(|id| id.to_string())),
             ("--bind", "bind", self.bind.map(|bind| bind.to_string())),
             ("--data-dir", "data_dir", data_dir),
-            ("--peers", "peers", some_of(&self.peers)),
+            ("--peers", "peers", joined(&self.peers)),
             (
                 "--join",
                 SECRET_SETTING,
                 self.join.clone().map(|ticket| ticket.0),
             ),
-            ("--label", "labels", some_of(&labels)),
-            ("--relay", "relay.urls", some_of(&self.relays)),
+            ("--label", "labels", joined(&labels)),
+            ("--relay", "relay.urls", joined(&self.relays)),
             // Relays on the command line override the relay mode in the file, which may be off.
             (
                 "--relay",
@@ -187,6 +187,14 @@ impl NodeSettings {
         }
         Ok(layers)
     }
+}
+
+/// Joins the values of a flag that may be repeated. Returns `None` if the flag was not given.
+fn joined(values: &[String]) -> Option<String> {
+    if values.is_empty() {
+        return None;
+    }
+    Some(values.join(","))
 }
 
 /// Parses the ticket of `--join`.
@@ -280,32 +288,36 @@ pub(in crate::commands) fn run(verb: Verb) -> anyhow::Result<()> {
     let Verb::Show { settings, output } = verb;
     let layers = settings.layers()?;
     let shown = shown(&layers)?;
-    let text = |shown: &Vec<Setting>| {
-        let mut table = Table::new(&["SETTING", "VALUE", "ORIGIN"]);
-        for setting in shown {
-            table.row([&setting.key, &setting.value, &setting.origin]);
-        }
-        table.render()
-    };
-    output.show(&shown, text, |shown| {
-        shown.iter().map(|setting| setting.key).collect()
-    })?;
+    output.show(
+        &shown,
+        |shown| table(shown).render(),
+        |shown| shown.iter().map(|setting| setting.key).collect(),
+    )?;
     resolve(&with_id(layers)?).map(drop)
 }
 
+fn table(settings: &[Setting]) -> Table {
+    let mut table = Table::new(&["SETTING", "VALUE", "ORIGIN"]);
+    for setting in settings {
+        table.row([&setting.key, &setting.value, &setting.origin]);
+    }
+    table
+}
+
 fn shown(layers: &Layers) -> anyhow::Result<Vec<Setting>> {
-    let setting = |(key, value, origin): (&'static str, _, &blixard_node::config::Origin)| {
+    let mut settings = Vec::new();
+    for (key, value, origin) in layers.effective() {
         let mut value = serde_json::to_value(value).context("show a setting")?;
         if key == SECRET_SETTING {
             value = describe_ticket(&value);
         }
-        Ok(Setting {
+        settings.push(Setting {
             key,
             value: Redacted(value),
             origin: origin.to_string(),
-        })
-    };
-    layers.effective().map(setting).collect()
+        });
+    }
+    Ok(settings)
 }
 
 /// Returns a description of a ticket, without its secret.

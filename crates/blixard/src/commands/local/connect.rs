@@ -29,13 +29,11 @@ pub(in crate::commands) async fn run(client: &Client) -> anyhow::Result<()> {
         .join_network(JoinNetwork::new(session, false))
         .await?;
 
-    let set_up = move || {
-        anyhow::Ok((
-            laptop::create_device(address)?,
-            laptop::resolve_names(address, gateway),
-        ))
-    };
-    let (device, names) = tokio::task::spawn_blocking(set_up).await?.map_err(|error| {
+    let set_up = tokio::task::spawn_blocking(move || {
+        let device = laptop::create_device(address)?;
+        anyhow::Ok((device, laptop::resolve_names(address, gateway)))
+    });
+    let (device, names) = set_up.await?.map_err(|error| {
         let advice = "end another `blixard net connect` on this host, or use `blixard vm forward`, which needs no root";
         Failure::new(Exit::Failure, format!("{error:#}")).next_step(advice)
     })?;
@@ -48,19 +46,19 @@ pub(in crate::commands) async fn run(client: &Client) -> anyhow::Result<()> {
     let device = devices::watch(device)?;
     interrupt::until_interrupted(async {
         loop {
-            let (place, stream) = connect(&mut client, session).await?;
+            let (joined, stream) = connect(&mut client, session).await?;
             ensure!(
-                place.address == address,
+                joined.address == address,
                 "this client has a new address: run the command again"
             );
             output::note(&format!(
                 "this host is {address} in the private network, through node {}; Ctrl-C ends",
-                place.node
+                joined.node
             ));
             let reason = frames::carry(&device, stream).await;
             output::note(&format!(
                 "the connection to node {} has ended ({reason}); connecting again",
-                place.node
+                joined.node
             ));
             tokio::time::sleep(RETRY_WAIT_MIN).await;
         }
@@ -78,8 +76,8 @@ async fn connect(
     let mut refusals = 0;
     loop {
         let error = match client.join_network(JoinNetwork::new(session, true)).await {
-            Ok(place) => match client.tunnel_to_network(session).await {
-                Ok(tunnel) => return Ok((place, Stream::new(tunnel.into_inner()))),
+            Ok(joined) => match client.tunnel_to_network(session).await {
+                Ok(tunnel) => return Ok((joined, Stream::new(tunnel.into_inner()))),
                 Err(error) => error,
             },
             Err(error) if error.is_passing() => error,

@@ -45,14 +45,15 @@ pub(in crate::commands) async fn check_host(
         let known = UserState::locate()
             .map(|user| user.nodes())
             .unwrap_or_default();
-        let used = known
+        let existing = known
             .into_iter()
-            .filter_map(|(registry, _)| registry.parent().map(PathBuf::from));
-        settings.data_dir = used
-            .into_iter()
-            .find(|dir| dir.exists())
-            .unwrap_or(settings.data_dir);
+            .filter_map(|(registry, _)| registry.parent().map(PathBuf::from))
+            .find(|dir| dir.exists());
+        if let Some(dir) = existing {
+            settings.data_dir = dir;
+        }
     }
+
     let advice =
         "`systemctl start blixard` starts it, or `blixard node`; its log says why it ended";
     let mut findings = vec![Finding::failure(

@@ -41,25 +41,27 @@ pub(in crate::commands) async fn run(arguments: JoinArgs) -> anyhow::Result<()> 
         .await;
         config.id = choosing.unwrap_or(Ok(config.id))?;
     }
+
     let plan = without_secrets(explain_join(&config, &UserState::locate()?).await?);
     let outcome = outcome(&config, &plan);
-    let text = |plan: &JoinPlan| {
-        let attempts = if explain {
-            attempts(plan)
-        } else {
-            String::new()
-        };
-        attempts
-            + &outcome
-                .as_ref()
-                .map(|text| format!("{text}\n"))
-                .unwrap_or_default()
-    };
-    let accepting = |plan: &JoinPlan| {
-        let accepting = plan.asked.iter().filter(|asked| asked.is_willing);
-        accepting.map(|asked| asked.endpoint_id).collect()
-    };
-    output.show(&plan, text, accepting)?;
+    let mut text = String::new();
+    if let Ok(prediction) = &outcome {
+        text = format!("{prediction}\n");
+    }
+    output.show(
+        &plan,
+        |plan| {
+            if explain {
+                attempts(plan) + &text
+            } else {
+                text
+            }
+        },
+        |plan| {
+            let accepting = plan.asked.iter().filter(|asked| asked.is_willing);
+            accepting.map(|asked| asked.endpoint_id).collect()
+        },
+    )?;
     outcome.map(drop).map_err(Into::into)
 }
 

@@ -37,7 +37,10 @@ pub(in crate::commands) async fn run(args: NodeArgs) -> anyhow::Result<()> {
     let result = run_until_ended(args, &backoff).await;
 
     // The unit does not restart the node after these exit codes, so the next start is an operator's.
-    let exit = result.as_ref().map_or_else(exit_of, |()| Exit::Success);
+    let exit = match &result {
+        Ok(()) => Exit::Success,
+        Err(error) => exit_of(error),
+    };
     if matches!(
         exit,
         Exit::Success | Exit::Usage | Exit::JoinRefused | Exit::ForeignData | Exit::Removed
@@ -138,23 +141,23 @@ async fn start(
         config.id = choose_node_id(&config, &user).await?;
     }
     loop {
-        config.id =
-            match Node::start_with_tools(config.clone(), user.clone(), Some(tools_of_node())).await
+        let tools = Some(tools_of_node());
+        let started = Node::start_with_tools(config.clone(), user.clone(), tools).await;
+        config.id = match started {
+            // Another node has taken the number meanwhile.
+            Err(StartError::Refused(JoinRefusal::Rejected(Rejection::NodeIdTaken(_))))
+                if !has_id =>
             {
-                // Another node has taken the number meanwhile.
-                Err(StartError::Refused(JoinRefusal::Rejected(Rejection::NodeIdTaken(_))))
-                    if !has_id =>
-                {
-                    choose_node_id(&config, &user).await?
-                }
-                // An earlier process was admitted, and ended before it had recorded that.
-                Err(StartError::Refused(JoinRefusal::Rejected(Rejection::NodeKnownAs(id))))
-                    if !has_id =>
-                {
-                    id
-                }
-                started => return Ok((started?, config.id)),
-            };
+                choose_node_id(&config, &user).await?
+            }
+            // An earlier process was admitted, and ended before it had recorded that.
+            Err(StartError::Refused(JoinRefusal::Rejected(Rejection::NodeKnownAs(id))))
+                if !has_id =>
+            {
+                id
+            }
+            started => return Ok((started?, config.id)),
+        };
     }
 }
 
@@ -162,9 +165,10 @@ fn next_steps(node: &Node, id: NodeId) -> String {
     let addresses = Registry::read(node.registry())
         .map(|registry| registry.address().addresses)
         .unwrap_or_default();
-    let at = addresses
-        .first()
-        .map_or_else(String::new, |address| format!(" at {address}"));
+    let at = match addresses.first() {
+        Some(address) => format!(" at {address}"),
+        None => String::new(),
+    };
     format!(
         "Node {id} is ready{at}.\n  Get a shell in a new VM: blixard run debian\n  Add a host:              blixard cluster token create"
     )

@@ -103,25 +103,25 @@ impl<'a> Merge<'a> {
                 .next_step("`blixard cluster status` lists the nodes")
                 .into());
         }
-        let connect = async |source: &mut Source| {
-            source
-                .connect(client)
-                .await
-                .err()
-                .map(|error| (source.node, error))
-        };
-        let results = futures::stream::iter(&mut merge.sources).map(connect);
+
+        let results = futures::stream::iter(&mut merge.sources).map(async |source: &mut Source| {
+            let error = source.connect(client).await.err()?;
+            Some((source.node, error))
+        });
         let failures: Vec<_> = results.buffer_unordered(REQUESTS_MAX).collect().await;
         let mut failures: Vec<_> = failures.into_iter().flatten().collect();
         failures.sort_by_key(|(node, _)| *node);
+
         let will_wait = follows && failures.iter().any(|(_, error)| may_pass(error));
         if failures.len() == merge.sources.len() && !failures.is_empty() && !will_wait {
             return Err(failures.remove(0).1.into());
         }
-        failures
-            .into_iter()
-            .for_each(|(node, error)| note_missing(node, error));
-        merge.sources.iter().for_each(note_clock);
+        for (node, error) in failures {
+            note_missing(node, error);
+        }
+        for source in &merge.sources {
+            note_clock(source);
+        }
         Ok(merge)
     }
 
@@ -138,17 +138,11 @@ impl<'a> Merge<'a> {
     /// Shows the lines that the nodes had when they were connected.
     pub(super) async fn stored(&mut self, show: Show<'_>) -> anyhow::Result<()> {
         let client = self.client;
-        let fill = async |source: &mut Source| {
-            while source.lines.is_empty() && source.has_earlier_lines() {
-                if let Err(error) = source.read(client, false).await {
-                    note_missing(source.node, error);
-                }
-            }
-        };
         loop {
             futures::stream::iter(&mut self.sources)
-                .for_each_concurrent(REQUESTS_MAX, &fill)
+                .for_each_concurrent(REQUESTS_MAX, |source| fill(client, source))
                 .await;
+
             // No unread line is earlier than this.
             let unfinished = self
                 .sources
@@ -158,6 +152,7 @@ impl<'a> Merge<'a> {
                 .filter_map(|source| source.lines.back())
                 .map(|line| line.order)
                 .min();
+
             let mut lines = Vec::new();
             for source in &mut self.sources {
                 let count = source
@@ -177,12 +172,16 @@ impl<'a> Merge<'a> {
         let slots = Semaphore::new(REQUESTS_MAX);
         let sources = std::mem::take(&mut self.sources);
         let mut followed: BTreeSet<NodeId> = sources.iter().map(|source| source.node).collect();
-        let next =
-            |source, count: usize| next_lines(self.client, source, &slots, count <= REQUESTS_MAX);
+        // A request may wait at its node for new lines only while each node can have such a request.
+        let next = |source, nodes: usize| {
+            let may_wait = nodes <= REQUESTS_MAX;
+            next_lines(self.client, source, &slots, may_wait)
+        };
         let mut reads: FuturesUnordered<_> = sources
             .into_iter()
             .map(|source| next(source, followed.len()))
             .collect();
+
         let mut ticks = tokio::time::interval_at(Instant::now() + MEMBERS_EVERY, MEMBERS_EVERY);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let members = futures::stream::unfold(ticks, async |mut ticks| {
@@ -190,6 +189,7 @@ impl<'a> Merge<'a> {
             Some((self.members().await.unwrap_or_default(), ticks))
         });
         let mut members = std::pin::pin!(members);
+
         let mut held = Vec::new();
         let mut due = Instant::now();
         loop {
@@ -215,6 +215,15 @@ impl<'a> Merge<'a> {
                 },
                 () = tokio::time::sleep_until(due), if !held.is_empty() => show_sorted(&mut held, show)?,
             }
+        }
+    }
+}
+
+/// Reads until a source has lines, or its node has no more stored lines.
+async fn fill(client: &Client, source: &mut Source) {
+    while source.lines.is_empty() && source.has_earlier_lines() {
+        if let Err(error) = source.read(client, false).await {
+            note_missing(source.node, error);
         }
     }
 }

@@ -189,20 +189,12 @@ async fn export(mut merge: Merge<'_>, folder: &Path, output: Output) -> anyhow::
             .next_step("remove it, or name another folder")
             .into());
     }
+
     std::fs::create_dir_all(folder)
         .with_context(|| format!("create the folder {}", folder.display()))?;
-    let create = |path: &Path| {
-        // Consoles may show anything, so other users get no access.
-        let file = File::options()
-            .write(true)
-            .create_new(true)
-            .mode(0o600)
-            .open(path);
-        file.map(BufWriter::new)
-            .with_context(|| format!("create {}", path.display()))
-    };
-    let mut text = create(&paths[0])?;
-    let mut json = create(&paths[1])?;
+    let mut text = create_private(&paths[0])?;
+    let mut json = create_private(&paths[1])?;
+
     let mut count = 0u64;
     let writing = || format!("write the logs into {}", folder.display());
     let mut write = |line: &NodeLine| {
@@ -215,6 +207,7 @@ async fn export(mut merge: Merge<'_>, folder: &Path, output: Output) -> anyhow::
     text.flush()
         .and_then(|()| json.flush())
         .with_context(writing)?;
+
     output::note(&format!(
         "wrote {count} lines to {} and {}",
         paths[0].display(),
@@ -225,7 +218,18 @@ async fn export(mut merge: Merge<'_>, folder: &Path, output: Output) -> anyhow::
     output.show(&result, |_| String::new(), |_| files.to_vec())
 }
 
-/// Formats a line. That of a guest has the vm's name in place of the level, so a guest cannot pass for its node.
+/// Creates a file of an export. Consoles may show anything, so other users get no access.
+fn create_private(path: &Path) -> anyhow::Result<BufWriter<File>> {
+    let file = File::options()
+        .write(true)
+        .create_new(true)
+        .mode(0o600)
+        .open(path)
+        .with_context(|| format!("create {}", path.display()))?;
+    Ok(BufWriter::new(file))
+}
+
+/// Formats a line. A guest's line has the VM's name in place of the level, so a guest cannot pass for its node.
 fn line_text(NodeLine { node, line, .. }: &NodeLine) -> String {
     let mut text = format!(
         "{}  {}  ",
@@ -236,11 +240,10 @@ fn line_text(NodeLine { node, line, .. }: &NodeLine) -> String {
         Some(vm) => write!(text, "vm {vm} | {}", plain_text(&line.message)),
         None => write!(text, "{:5}  {}", line.level.word(), line.message),
     };
-    for (name, value) in line
-        .fields
-        .iter()
-        .filter(|(name, _)| line.guest.is_none() || *name != "vm")
-    {
+    for (name, value) in &line.fields {
+        if line.guest.is_some() && name == "vm" {
+            continue;
+        }
         let is_word = !value.is_empty() && !value.contains([' ', '"']);
         let _ = if is_word {
             write!(text, " {name}={value}")

@@ -80,32 +80,34 @@ impl Source {
     /// Compares the clocks, and learns where the log ends.
     pub(super) async fn connect(&mut self, client: &Client) -> Result<(), ClientError> {
         let mut probe = LogSearch::default();
-        let mut shortest = u64::MAX;
         probe.after = u64::MAX;
         let limit = if std::mem::take(&mut self.is_unreachable) {
             UNREACHABLE_TIMEOUT
         } else {
             Duration::MAX
         };
+
+        // The reading with the shortest round trip is the most exact.
+        let mut shortest_ms = u64::MAX;
         let mut end = None;
         for _ in 0..CLOCK_READINGS {
             let sent = output::now();
-            let late = |_| {
-                Fault::new(
-                    FaultKind::Unavailable,
-                    format!("node {} is unreachable", self.node),
-                )
+            let Ok(page) = tokio::time::timeout(limit, client.node_log(self.node, &probe)).await
+            else {
+                let message = format!("node {} is unreachable", self.node);
+                return Err(Fault::new(FaultKind::Unavailable, message).into());
             };
-            let page = tokio::time::timeout(limit, client.node_log(self.node, &probe))
-                .await
-                .map_err(late)??;
+            let page = page?;
             let answered = output::now();
-            if answered.0.saturating_sub(sent.0) < shortest {
-                shortest = answered.0.saturating_sub(sent.0);
+
+            let round_trip_ms = answered.0.saturating_sub(sent.0);
+            if round_trip_ms < shortest_ms {
+                shortest_ms = round_trip_ms;
                 self.clock_ahead_ms = clock_ahead_ms(page.now, sent, answered);
             }
             end = Some(page.newest);
         }
+
         self.search.since = Some(UnixMs(
             self.since.0.saturating_add_signed(self.clock_ahead_ms),
         ));
@@ -126,14 +128,11 @@ impl Source {
         for mut line in page.lines {
             line.at = UnixMs(line.at.0.saturating_sub_signed(self.clock_ahead_ms));
             self.order = self.order.max(line.at);
-            let node = self.node;
-            let clock_ahead_ms = self.clock_ahead_ms;
-            let order = self.order;
             self.lines.push_back(NodeLine {
-                node,
-                clock_ahead_ms,
+                node: self.node,
+                clock_ahead_ms: self.clock_ahead_ms,
                 line,
-                order,
+                order: self.order,
             });
         }
         Ok(())

@@ -26,11 +26,11 @@ pub(super) async fn create(
         client.put_lan(&lan.name, &PutLan::new(lan, false)).await?,
     )
     .await?;
-    let text = |view: &LanView| format!("network {} has {lan}. Add a VM: `--net {0}`\n", view.name);
-    output.show(&view, text, |view| vec![view.name.clone()])
+    let text = format!("network {} has {lan}. Add a VM: `--net {0}`\n", view.name);
+    output.show(&view, |_| text, |view| vec![view.name.clone()])
 }
 
-/// Waits until a node can use a new LAN. If none can, says why.
+/// Waits until a node can use a new LAN. If no node can, says why.
 pub(in crate::commands) async fn wait_for_bridge(
     client: &Client,
     mut view: LanView,
@@ -43,9 +43,10 @@ pub(in crate::commands) async fn wait_for_bridge(
             .lans()
             .await?
             .into_iter()
-            .find(|it| it.name == lan.name)
+            .find(|listed| listed.name == lan.name)
             .unwrap_or(view);
     }
+
     if view.nodes.is_empty() {
         output::note(&format!(
             "warning: no node can use network {} yet, so its VMs will wait",
@@ -57,9 +58,8 @@ pub(in crate::commands) async fn wait_for_bridge(
             .take(ASKED_MAX)
             .map(async |node| (node.id, client.router(Some(node.id)).await));
         for (node, router) in futures::future::join_all(asked).await {
-            if let Some(reason) = router
-                .ok()
-                .and_then(|mut router| router.unusable_lans.remove(&lan.name))
+            if let Ok(mut router) = router
+                && let Some(reason) = router.unusable_lans.remove(&lan.name)
             {
                 output::note(&format!("node {node}: {}", output::clean(&reason)));
             }

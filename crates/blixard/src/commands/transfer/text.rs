@@ -26,14 +26,15 @@ fn state(queued: &QueuedView) -> &'static str {
 
 /// Explains why a transfer waits, what failed before, and when it is cancelled.
 fn why(queued: &QueuedView) -> String {
-    let deadline = queued
-        .deadline_in_ms
-        .map(|ms| format!("times out in {}", output::span(ms)));
-    let reasons = [
-        Some(state_reason(queued)).filter(|reason| !reason.is_empty()),
-        deadline,
-    ];
-    reasons.into_iter().flatten().collect::<Vec<_>>().join("; ")
+    let reason = state_reason(queued);
+    let Some(ms) = queued.deadline_in_ms else {
+        return reason;
+    };
+    let deadline = format!("times out in {}", output::span(ms));
+    if reason.is_empty() {
+        return deadline;
+    }
+    format!("{reason}; {deadline}")
 }
 
 fn state_reason(queued: &QueuedView) -> String {
@@ -148,9 +149,10 @@ pub(super) fn stats(views: &[NodeTransfersView]) -> String {
             &classes,
         ]);
         for peer in peers {
-            let name = peer
-                .peer
-                .map_or_else(|| peer.endpoint_id.short(), hosts::name);
+            let name = match peer.peer {
+                Some(node) => hosts::name(node),
+                None => peer.endpoint_id.short(),
+            };
             let sent = output::bytes(peer.sent_bytes);
             let received = output::bytes(peer.received_bytes);
             table.row([

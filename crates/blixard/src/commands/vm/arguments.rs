@@ -18,7 +18,7 @@ use crate::support::listing;
 use crate::support::output::Output;
 use crate::support::values;
 
-/// Time to wait for a stopped vm in addition to the guest's own time limit. Killing a guest takes milliseconds; the
+/// Time to wait for a stopped VM in addition to the guest's own time limit. Killing a guest takes milliseconds; the
 /// rest is for the report to arrive.
 const STOP_MARGIN: Duration = Duration::from_secs(60);
 /// Time limit of a wait for which the user has given none.
@@ -407,7 +407,10 @@ impl Waiting {
     }
 
     pub(in crate::commands) fn limit(self) -> Option<Limit> {
-        (!self.no_wait).then_some(self.needed_limit())
+        if self.no_wait {
+            return None;
+        }
+        Some(self.needed_limit())
     }
 }
 
@@ -431,14 +434,12 @@ pub(in crate::commands) struct Stopping {
 
 impl Stopping {
     pub(super) fn request(self) -> StopVm {
-        let ms = |timeout: Duration| u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        StopVm {
-            timeout_ms: if self.force {
-                Some(0)
-            } else {
-                self.timeout.map(ms)
-            },
-        }
+        let timeout_ms = match self.timeout {
+            _ if self.force => Some(0),
+            Some(timeout) => Some(u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)),
+            None => None,
+        };
+        StopVm { timeout_ms }
     }
 
     pub(super) fn limit(self) -> Option<Limit> {
@@ -448,13 +449,17 @@ impl Stopping {
                 exit: Exit::WaitEnded,
             });
         }
+        if self.no_wait {
+            return None;
+        }
+
         let grace = if self.force {
             Duration::ZERO
         } else {
             Duration::from_millis(STOP_TIMEOUT_MS_DEFAULT)
         };
         let time = self.timeout.unwrap_or(grace).saturating_add(STOP_MARGIN);
-        (!self.no_wait).then_some(Limit {
+        Some(Limit {
             time,
             exit: Exit::WaitFailed,
         })

@@ -7,7 +7,6 @@ use crate::support::output;
 
 /// Returns the name and the value of each row that has a value.
 pub(super) fn rows(options: &VmOptionsView) -> Vec<(&'static str, String)> {
-    let failed = |it: &BackupFailure| format!("{} ago: {}", output::age(it.at), it.reason);
     let mut rows = Vec::new();
     if let Some(last) = &options.last_backup {
         let age = output::age(last.point.created_at);
@@ -15,7 +14,7 @@ pub(super) fn rows(options: &VmOptionsView) -> Vec<(&'static str, String)> {
         rows.push(("last backup", text));
     }
     if let Some(failure) = &options.backup_failure {
-        rows.push(("backup failed", failed(failure)));
+        rows.push(("backup failed", failure_text(failure)));
     }
     if let Some(obstacle) = &options.backup_obstacle {
         rows.push(("next backup", format!("none: {obstacle}")));
@@ -24,7 +23,7 @@ pub(super) fn rows(options: &VmOptionsView) -> Vec<(&'static str, String)> {
         rows.push(("next backup", time_or_due(at)));
     }
     if let Some(failure) = &options.retention_failure {
-        rows.push(("retention failed", failed(failure)));
+        rows.push(("retention failed", failure_text(failure)));
     }
     if let Some(last) = &options.last_verification {
         let result = last.failure.as_deref().unwrap_or("all backups are intact");
@@ -40,11 +39,16 @@ pub(super) fn rows(options: &VmOptionsView) -> Vec<(&'static str, String)> {
     rows
 }
 
+fn failure_text(failure: &BackupFailure) -> String {
+    format!("{} ago: {}", output::age(failure.at), failure.reason)
+}
+
 /// Returns a row for each setting that a VM does not have by its own definition.
 pub(super) fn policy_rows(vm: &VmView) -> Vec<(String, String)> {
-    let row = |inherited: &InheritedView| {
+    let mut rows = Vec::new();
+    for inherited in &vm.options.inherited {
         let InheritedView { setting, value, .. } = inherited;
-        match &inherited.policy {
+        rows.push(match &inherited.policy {
             Some(policy) => (
                 format!("from policy {policy}"),
                 format!("{setting} {value}"),
@@ -56,9 +60,9 @@ pub(super) fn policy_rows(vm: &VmView) -> Vec<(String, String)> {
                     vm.name
                 ),
             ),
-        }
-    };
-    vm.options.inherited.iter().map(row).collect()
+        });
+    }
+    rows
 }
 
 fn time_or_due(at: UnixMs) -> String {

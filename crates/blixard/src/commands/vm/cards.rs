@@ -42,7 +42,7 @@ fn addressing(text: &str) -> Result<Addressing, String> {
 }
 
 impl Cards {
-    /// Changes the cards as the flags say. Those that stay keep their order.
+    /// Changes the cards as the flags say. The cards that stay keep their order.
     pub(super) fn edit(&self, definition: &mut VmDefinition, is_new: bool) -> Result<(), Failure> {
         if self.networks.contains(&Network::Private) && self.networks.contains(&Network::User) {
             return Err(
@@ -51,6 +51,17 @@ impl Cards {
             );
         }
         let cards = &mut definition.network_cards;
+        self.edit_networks(cards, is_new);
+        if let Some(model) = self.net_model {
+            for card in cards.iter_mut() {
+                card.model = model;
+            }
+        }
+        self.edit_addresses(cards)
+    }
+
+    /// Adds and removes cards, so that the VM is in the networks of `--net`.
+    fn edit_networks(&self, cards: &mut Vec<CardDefinition>, is_new: bool) {
         if !self.networks.is_empty() {
             cards.retain(|card| {
                 card.lan().is_none() || card.network.iter().any(|own| self.networks.contains(own))
@@ -74,29 +85,34 @@ impl Cards {
                 cards.insert(if is_new { main } else { cards.len() }, card);
             }
         }
+    }
 
-        cards
-            .iter_mut()
-            .for_each(|card| card.model = self.net_model.unwrap_or(card.model));
+    /// Applies `--ip`, `--gateway` and `--mac`.
+    fn edit_addresses(&self, cards: &mut [CardDefinition]) -> Result<(), Failure> {
+        // Without the other two flags, `--mac` also applies to an only card that is in no LAN.
         if self.ip.is_none() && self.gateway.is_none() {
-            if let [only] = &mut cards[..] {
+            if let [only] = cards {
                 only.mac = self.mac.or(only.mac);
             }
             if self.mac.is_none() || cards.len() == 1 {
                 return Ok(());
             }
         }
-        let named = self
+
+        // The flags mean the first LAN that `--net` names, or else the first LAN that the VM is in.
+        let named_lan = self
             .networks
             .iter()
             .find(|network| matches!(network, Network::Lan(_)));
-        let is_first = |card: &&mut CardDefinition| {
-            card.lan().is_some() && named.is_none_or(|it| card.network.as_ref() == Some(it))
+        let card = cards.iter_mut().find(|card| match named_lan {
+            Some(lan) => card.lan().is_some() && card.network.as_ref() == Some(lan),
+            None => card.lan().is_some(),
+        });
+        let Some(card) = card else {
+            return Err(Failure::usage("--ip and --gateway need a card in a LAN")
+                .next_step("add --net with a name of `blixard net list`"));
         };
-        let card = cards.iter_mut().find(is_first).ok_or_else(|| {
-            Failure::usage("--ip and --gateway need a card in a LAN")
-                .next_step("add --net with a name of `blixard net list`")
-        })?;
+
         match self.ip {
             Some(Addressing::Dhcp) => {
                 card.ip = None;

@@ -56,17 +56,15 @@ struct Changed {
 }
 
 pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
-    let (
-        Drive {
-            vm: name,
-            number,
-            output,
-        },
-        cd,
-    ) = match verb {
+    let (drive, cd) = match verb {
         Verb::Insert { drive, cd } => (drive, Some(cd)),
         Verb::Eject(drive) => (drive, None),
     };
+    let Drive {
+        vm: name,
+        number,
+        output,
+    } = drive;
     let vm = client.vm(&name).await?;
     let image = match cd {
         Some(cd) => Some(image_of(&image::client_for(client, &name), &cd).await?),
@@ -125,13 +123,13 @@ pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
 /// Returns the image with this name, or imports the file.
 async fn image_of(client: &Client, cd: &str) -> anyhow::Result<ImageName> {
     if !Path::new(cd).is_file() {
-        let unknown = |_| {
-            Failure::usage(format!(
+        let Ok(name) = cd.parse() else {
+            bail!(Failure::usage(format!(
                 "{} is neither a file nor an image",
                 blixard_images::without_secrets(cd)
-            ))
+            )));
         };
-        return Ok(cd.parse().map_err(unknown)?);
+        return Ok(name);
     }
     let name = image::name_after(cd)?;
     image::import_file(client, &name, Path::new(cd), Purpose::Data)
@@ -147,17 +145,13 @@ fn text(
         not_live,
     }: &Changed,
 ) -> String {
-    let content = image
-        .as_ref()
-        .map_or_else(|| "is empty".to_owned(), |image| format!("has {image}"));
-    let later = not_live.iter().map(|why| {
-        format!(
-            "not yet changed in the running guest: {}\n",
-            output::clean(why)
-        )
-    });
-    format!(
-        "VM {vm}: CD drive {drive} {content}\n{}",
-        String::from_iter(later)
-    )
+    let mut text = match image {
+        Some(image) => format!("VM {vm}: CD drive {drive} has {image}\n"),
+        None => format!("VM {vm}: CD drive {drive} is empty\n"),
+    };
+    if let Some(reason) = not_live {
+        let reason = output::clean(reason);
+        text += &format!("not yet changed in the running guest: {reason}\n");
+    }
+    text
 }

@@ -43,7 +43,7 @@ const QUIET_MAX: Duration = Duration::from_secs(15);
 
 /// Time limit for finding out why the console was closed.
 const REASON_TIMEOUT: Duration = Duration::from_secs(15);
-/// Number of requests for the state of a vm that still counts as running after its console was closed. The end of a
+/// Number of requests for the state of a VM that still counts as running after its console was closed. The end of a
 /// guest becomes known only after a moment.
 const STATE_CHECKS: usize = 3;
 /// Wait between two of these requests.
@@ -72,6 +72,7 @@ pub(super) async fn run(client: &Client, name: &VmName) -> anyhow::Result<()> {
     .await?;
     // The node that answered first may be gone when the console ends. This client knows all members of the cluster.
     let client = console.client().clone();
+
     let is_terminal = io::stdin().is_terminal();
     if is_terminal {
         output::note(&greeting(name));
@@ -86,6 +87,7 @@ pub(super) async fn run(client: &Client, name: &VmName) -> anyhow::Result<()> {
     if is_terminal {
         output::note("");
     }
+
     match end? {
         End::Left | End::InputAnswered => Ok(()),
         End::Disconnected => Err(closed(&client, name).await.into()),
@@ -257,12 +259,12 @@ impl Keyboard {
 
 /// Passes on keys from a terminal. Returns false if they contain Ctrl-].
 fn pass_typed(keys: &[u8], send: &mpsc::Sender<Vec<u8>>) -> bool {
-    let stays = !keys.contains(&LEAVE_KEY);
-    if stays {
-        // Blocking here would delay the detection of Ctrl-].
-        let _ = send.try_send(keys.to_vec());
+    if keys.contains(&LEAVE_KEY) {
+        return false;
     }
-    stays
+    // Blocking here would delay the detection of Ctrl-].
+    let _ = send.try_send(keys.to_vec());
+    true
 }
 
 fn read_keys(

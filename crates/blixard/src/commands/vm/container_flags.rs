@@ -43,8 +43,8 @@ impl ContainerFlags {
             variables.extend(read_lines(&text, path)?);
         }
         for text in &self.env {
-            let variable = variable_of(text).map_err(Failure::usage);
-            variables.extend([variable.context("--env")?]);
+            let (name, value) = variable_of(text).map_err(Failure::usage).context("--env")?;
+            variables.insert(name, value);
         }
         Ok(variables)
     }
@@ -53,35 +53,55 @@ impl ContainerFlags {
         let settings = &mut definition.container;
         settings.env.extend(variables.clone());
         if let Some(program) = &self.entrypoint {
-            // As under Docker, an empty one leaves only the command.
-            let words = Some(program.clone()).filter(|it| !it.is_empty());
-            settings.entrypoint = Some(Vec::from_iter(words));
+            // As under Docker, an empty entry point leaves only the command.
+            let mut words = Vec::new();
+            if !program.is_empty() {
+                words.push(program.clone());
+            }
+            settings.entrypoint = Some(words);
         }
-        settings.workdir = self.workdir.clone().or(settings.workdir.take());
-        settings.user = self.user.clone().or(settings.user.take());
+        if let Some(workdir) = &self.workdir {
+            settings.workdir = Some(workdir.clone());
+        }
+        if let Some(user) = &self.user {
+            settings.user = Some(user.clone());
+        }
     }
 }
 
 /// Reads `NAME=VALUE` or `NAME`. An error quotes no text that may be part of a password.
 fn variable_of(text: &str) -> Result<(String, String), &'static str> {
-    let (name, value) = text.split_once('=').unzip();
-    let name = name.unwrap_or(text.trim_end());
+    let (name, value) = match text.split_once('=') {
+        Some((name, value)) => (name, Some(value)),
+        None => (text.trim_end(), None),
+    };
     if name.is_empty() || name.contains(char::is_whitespace) {
         return Err("expected NAME=VALUE, without blanks in or after the name");
     }
-    let value = value.map(str::to_owned).or(std::env::var(name).ok());
-    let value = value.ok_or("a name without `=` needs a variable of that name in this shell")?;
+    let value = match value {
+        Some(value) => value.to_owned(),
+        None => std::env::var(name)
+            .map_err(|_| "a name without `=` needs a variable of that name in this shell")?,
+    };
     Ok((name.to_owned(), value))
 }
 
 /// Returns a warning if a value has a placeholder that a shell or Compose would replace. It quotes no part of the value.
 pub(in crate::commands) fn warning_about_placeholder(name: &str, value: &str) -> Option<String> {
     let (_, rest) = value.split_once("${")?;
-    rest.contains('}').then(|| {
-        format!(
-            "the variable {name} has a ${{...}}, which is not replaced: the workload gets that text"
-        )
-    })
+    if !rest.contains('}') {
+        return None;
+    }
+    Some(format!(
+        "the variable {name} has a ${{...}}, which is not replaced: the workload gets that text"
+    ))
+}
+
+fn is_quoted(value: &str) -> bool {
+    value.len() > 1
+        && ['"', '\'']
+            .into_iter()
+            .any(|quote| value.starts_with(quote) && value.ends_with(quote))
 }
 
 /// Reads a file by the rules of Docker: a value is the rest of its line, with all quotes and blanks.
@@ -96,9 +116,7 @@ fn read_lines(text: &str, path: &Path) -> Result<Variables, Failure> {
         let place = format!("{}:{number}", path.display());
         let (name, value) = variable_of(line.strip_prefix("export ").unwrap_or(line))
             .map_err(|error| Failure::usage(format!("{place}: {error}")))?;
-        let is_quoted =
-            |quote| value.len() > 1 && value.starts_with(quote) && value.ends_with(quote);
-        if is_quoted('"') || is_quoted('\'') {
+        if is_quoted(&value) {
             output::note(&format!(
                 "warning: {place}: the quotes are a part of the value, as under Docker"
             ));
@@ -122,18 +140,22 @@ impl FromStr for VolumeArgument {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let (name, folder) = text.split_once(':').unzip();
-        let name = name.unwrap_or(text);
+        let (name, folder) = match text.split_once(':') {
+            Some((name, folder)) => (name, Some(folder)),
+            None => (text, None),
+        };
         if folder.is_some() && (name.contains('/') || name.starts_with(['.', '~'])) {
             return Err(
                 "a guest cannot use a folder of a host: use a volume, and fill it with `blixard vm cp`".to_owned(),
             );
         }
-        if folder.is_some_and(|it| !it.starts_with('/') || it.contains(':')) {
+        if folder.is_some_and(|folder| !folder.starts_with('/') || folder.contains(':')) {
             return Err("expected VOLUME or VOLUME:/FOLDER, without options".to_owned());
         }
         Ok(Self {
-            name: name.parse::<VolumeName>().map_err(|it| it.to_string())?,
+            name: name
+                .parse::<VolumeName>()
+                .map_err(|error| error.to_string())?,
             folder: folder.map(str::to_owned),
         })
     }

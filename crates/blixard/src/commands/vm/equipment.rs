@@ -10,10 +10,13 @@ pub(super) fn rows(options: &VmOptionsView) -> [(&'static str, String); 2] {
     if options.pool != DiskPoolView::default() {
         pool = pool::disk_text(&options.pool);
     }
-    let device = |VmDeviceView { name, problem, .. }: &VmDeviceView| match problem {
+    let devices: Vec<String> = options.devices.iter().map(device_text).collect();
+    [("pool", pool), ("host devices", devices.join(", "))]
+}
+
+fn device_text(VmDeviceView { name, problem, .. }: &VmDeviceView) -> String {
+    match problem {
         Some(problem) => format!("{name} ({problem})"),
         None => name.to_string(),
-    };
-    let devices = Vec::from_iter(options.devices.iter().map(device));
-    [("pool", pool), ("host devices", devices.join(", "))]
+    }
 }

@@ -1,4 +1,4 @@
-//! Output of `blixard vm explain`: the nodes that fit a vm, and what excludes the others.
+//! Output of `blixard vm explain`: the nodes that fit a VM, and what excludes the others.
 
 use std::collections::BTreeMap;
 
@@ -15,23 +15,16 @@ const FITTING_SHOWN: usize = 5;
 /// Number of nodes named as examples of a reason.
 const EXAMPLES: usize = 4;
 
-/// Explains the placement of the vm. With `all`, each node gets a line.
+/// Explains the placement of the VM. With `all`, each node gets a line.
 pub(super) fn text(view: &ExplainView, all: bool) -> String {
-    let place = view.node.map_or_else(
-        || format!("VM {} is on no node yet", view.vm),
-        |node| format!("VM {} is on node {node}", view.vm),
-    );
-    let mut fitting: Vec<&VerdictView> = view
-        .verdicts
-        .iter()
-        .filter(|verdict| verdict.fits)
-        .collect();
+    let (mut fitting, excluded): (Vec<&VerdictView>, Vec<&VerdictView>) =
+        view.verdicts.iter().partition(|verdict| verdict.fits);
     fitting.sort_by_key(|verdict| (verdict.rank, verdict.node));
-    let excluded: Vec<&VerdictView> = view
-        .verdicts
-        .iter()
-        .filter(|verdict| !verdict.fits)
-        .collect();
+
+    let place = match view.node {
+        Some(node) => format!("VM {} is on node {node}", view.vm),
+        None => format!("VM {} is on no node yet", view.vm),
+    };
     let counts = format!("{} of {} nodes fit", fitting.len(), view.verdicts.len());
     let mut head = format!("{}: {counts}\n", output::clean(&place));
     if let Some(obstacle) = &view.obstacle {
@@ -43,6 +36,7 @@ pub(super) fn text(view: &ExplainView, all: bool) -> String {
     if all || view.verdicts.len() <= NODES_LISTED {
         return format!("{head}\n{}", list(fitting.iter().chain(&excluded)));
     }
+
     let mut text = head;
     if !fitting.is_empty() {
         let shown = FITTING_SHOWN.min(fitting.len());

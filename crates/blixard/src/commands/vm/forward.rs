@@ -33,19 +33,18 @@ const ACCEPT_RETRY: Duration = Duration::from_secs(1);
 
 /// Parses the ports of `vm forward`: a port of the guest alone, or as in `--publish`.
 pub(super) fn ports(text: &str) -> Result<PublishedPort, String> {
-    let ports: Option<PublishedPort> = if text.contains(':') {
-        text.parse()
+    let parsed = if text.contains(':') {
+        text.parse::<PublishedPort>()
     } else {
         format!("{text}:{text}").parse()
-    }
-    .ok();
-    let expected = || {
-        "expected [[ADDRESS:]LOCAL_PORT:]GUEST_PORT, as in 8080:80; only TCP is forwarded"
-            .to_owned()
     };
-    ports
-        .filter(|ports| ports.protocol == Protocol::Tcp)
-        .ok_or_else(expected)
+    match parsed {
+        Ok(ports) if ports.protocol == Protocol::Tcp => Ok(ports),
+        _ => Err(
+            "expected [[ADDRESS:]LOCAL_PORT:]GUEST_PORT, as in 8080:80; only TCP is forwarded"
+                .to_owned(),
+        ),
+    }
 }
 
 /// Forwards ports of this host to the guest, until Ctrl-C.
@@ -100,34 +99,47 @@ fn audience(address: IpAddr) -> &'static str {
     }
 }
 
-/// Listens on the first free one of `ports` ports, from that of `first` on.
+/// Tries up to `ports` consecutive ports, beginning with that of `first`, and listens on the first free port.
 pub(super) fn listen(first: SocketAddr, ports: usize) -> anyhow::Result<TcpListener> {
-    let bind = |address: SocketAddr| {
-        let socket = if address.is_ipv4() {
-            TcpSocket::new_v4()
-        } else {
-            TcpSocket::new_v6()
-        }?;
-        socket.set_reuseaddr(true)?;
-        // Accepted connections inherit these options.
-        socket.set_nodelay(true)?;
-        socket.set_keepalive(true)?;
-        set_tcp_keepidle(&socket, KEEP_ALIVE)?;
-        socket.bind(address)?;
-        socket.listen(CONNECTIONS_MAX as u32)
+    let error = match bind(first) {
+        Ok(listener) => return Ok(listener),
+        Err(error) => error,
     };
+    for port in (first.port()..=u16::MAX).take(ports).skip(1) {
+        if let Ok(listener) = bind(SocketAddr::new(first.ip(), port)) {
+            return Ok(listener);
+        }
+    }
+    let failure = Failure::new(Exit::Failure, format!("listen on {first}: {error}"));
+    Err(failure.next_step("choose another local port").into())
+}
 
-    let mut others = (first.port()..=u16::MAX)
-        .take(ports)
-        .skip(1)
-        .map(|port| SocketAddr::new(first.ip(), port));
-    bind(first)
-        .or_else(|error| others.find_map(|address| bind(address).ok()).ok_or(error))
-        .map_err(|error| {
-            Failure::new(Exit::Failure, format!("listen on {first}: {error}"))
-                .next_step("choose another local port")
-                .into()
-        })
+fn bind(address: SocketAddr) -> std::io::Result<TcpListener> {
+    let socket = if address.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else {
+        TcpSocket::new_v6()?
+    };
+    socket.set_reuseaddr(true)?;
+    // Accepted connections inherit these options.
+    socket.set_nodelay(true)?;
+    socket.set_keepalive(true)?;
+    set_tcp_keepidle(&socket, KEEP_ALIVE)?;
+    socket.bind(address)?;
+    socket.listen(CONNECTIONS_MAX as u32)
+}
+
+/// Waits for the next connection. Reports each failure to accept, and tries again.
+async fn accept(listener: &TcpListener, target: &str) -> (TcpStream, SocketAddr) {
+    loop {
+        match listener.accept().await {
+            Ok(accepted) => return accepted,
+            Err(error) => {
+                output::report(&anyhow!("accept a connection to {target}: {error}"), None)
+            }
+        }
+        tokio::time::sleep(ACCEPT_RETRY).await;
+    }
 }
 
 /// Handles each connection of a listener, and reports those that fail. Never returns.
@@ -151,27 +163,16 @@ where
             );
         }
     };
-    let accept = || async {
-        loop {
-            match listener.accept().await {
-                Ok(accepted) => return accepted,
-                Err(error) => {
-                    output::report(&anyhow!("accept a connection to {target}: {error}"), None)
-                }
-            }
-            tokio::time::sleep(ACCEPT_RETRY).await;
-        }
-    };
 
     let mut connections = FuturesUnordered::new();
-    let mut accepting = Box::pin(accept());
+    let mut accepting = Box::pin(accept(&listener, &target));
     loop {
         tokio::select! {
             biased;
             Some(()) = connections.next() => {}
             (local, peer) = &mut accepting => {
                 connections.push(connection(local, peer, connections.len() >= CONNECTIONS_MAX));
-                accepting = Box::pin(accept());
+                accepting = Box::pin(accept(&listener, &target));
             }
         }
     }

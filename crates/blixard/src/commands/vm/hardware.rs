@@ -65,10 +65,15 @@ pub(super) struct HardwareFlags {
 }
 
 fn drive(text: &str) -> Result<CdDrive, String> {
-    let image = (text != "none").then(|| text.parse()).transpose();
-    image
-        .map(CdDrive::new)
-        .map_err(|error| format!("{error}; `blixard image import --data` makes an image of a file"))
+    if text == "none" {
+        return Ok(CdDrive::new(None));
+    }
+    match text.parse() {
+        Ok(image) => Ok(CdDrive::new(Some(image))),
+        Err(error) => Err(format!(
+            "{error}; `blixard image import --data` makes an image of a file"
+        )),
+    }
 }
 
 impl HardwareFlags {

@@ -1,7 +1,7 @@
-//! Reader of a vm's console log. It reconnects when a connection is lost.
+//! Reader of a VM's console log. It reconnects when a connection is lost.
 //!
-//! Each answer states the offset at which it begins. The vm's node counts these offsets for the whole life of the vm.
-//! So after a lost connection, the log continues at the next byte, through any node that answers. Only the vm's node
+//! Each answer states the offset at which it begins. The VM's node counts these offsets for the whole life of the VM.
+//! So after a lost connection, the log continues at the next byte, through any node that answers. Only the VM's node
 //! stores the log: while that node is unreachable, the reader waits for it.
 
 use std::time::Duration;
@@ -64,7 +64,7 @@ impl<'a> LogReader<'a> {
     /// error.
     ///
     /// # Errors
-    /// Fails when the vm is gone, or no node returns the rest of the log.
+    /// Fails when the VM is gone, or no node returns the rest of the log.
     pub(super) async fn next(&mut self) -> anyhow::Result<Option<Bytes>> {
         loop {
             if self.is_lost {
@@ -76,7 +76,7 @@ impl<'a> LogReader<'a> {
                     return Ok(Some(piece));
                 }
                 None if !self.follow => return Ok(None),
-                // The node saw the vm disappear. The next answer confirms it.
+                // The node saw the VM disappear. The next answer confirms it.
                 None => self.is_lost = true,
                 Some(Err(error)) => {
                     self.is_lost = true;

@@ -42,19 +42,18 @@ pub(super) async fn run(client: &Client, logs: Logs) -> anyhow::Result<()> {
         tail,
         raw,
     } = logs;
-    // With `--follow`, the command waits for the vm's node, and can continue at any member of the cluster.
-    let (client, timeout) = match follow {
-        true => (client.with_members().await?, RETRY_TIMEOUT),
-        false => (client.clone(), Duration::ZERO),
+    // With `--follow`, the command waits for the VM's node, and can continue at any member of the cluster.
+    let (client, timeout) = if follow {
+        (client.with_members().await?, RETRY_TIMEOUT)
+    } else {
+        (client.clone(), Duration::ZERO)
     };
     let all = LogStart::Last(LOG_BYTES_MAX as u64);
     let Some(lines) = tail else {
-        return show(
-            LogReader::open(&client, &name, follow, all, timeout).await?,
-            raw,
-        )
-        .await;
+        let log = LogReader::open(&client, &name, follow, all, timeout).await?;
+        return show(log, raw).await;
     };
+
     // Nodes address the log by bytes. To count lines, the command reads the whole log first.
     let mut whole = LogReader::open(&client, &name, false, all, timeout).await?;
     let mut content = Vec::new();
@@ -65,13 +64,11 @@ pub(super) async fn run(client: &Client, logs: Logs) -> anyhow::Result<()> {
             "the log is larger than expected: try without --tail"
         );
     }
+
     let last = &content[start_of_last(&content, lines)..];
     let start = LogStart::At(whole.at().saturating_sub(last.len() as u64));
-    show(
-        LogReader::open(&client, &name, follow, start, timeout).await?,
-        raw,
-    )
-    .await
+    let log = LogReader::open(&client, &name, follow, start, timeout).await?;
+    show(log, raw).await
 }
 
 /// Returns the offset at which the last `lines` lines begin. The last line may be incomplete.
@@ -90,13 +87,13 @@ fn start_of_last(content: &[u8], lines: usize) -> usize {
 }
 
 async fn show(mut log: LogReader<'_>, raw: bool) -> anyhow::Result<()> {
-    let mut filter = (!raw).then(|| {
-        if io::stdout().is_terminal() {
-            LogFilter::default()
-        } else {
-            LogFilter::without_colours()
-        }
-    });
+    let mut filter = if raw {
+        None
+    } else if io::stdout().is_terminal() {
+        Some(LogFilter::default())
+    } else {
+        Some(LogFilter::without_colours())
+    };
     let mut screen = Screen::start(io::stdout(), LOG_BYTES_MAX)?;
     loop {
         let piece = tokio::select! {
@@ -117,10 +114,9 @@ async fn show(mut log: LogReader<'_>, raw: bool) -> anyhow::Result<()> {
 
 /// Returns a line of a console without its control sequences, and with blanks for tabs and carriage returns.
 pub(in crate::commands) fn plain_text(line: &str) -> String {
-    String::from_utf8_lossy(
-        &LogFilter::without_colours().pass(line.replace(['\t', '\r'], " ").as_bytes()),
-    )
-    .into_owned()
+    let line = line.replace(['\t', '\r'], " ");
+    let filtered = LogFilter::without_colours().pass(line.as_bytes());
+    String::from_utf8_lossy(&filtered).into_owned()
 }
 
 #[cfg(test)]

@@ -117,13 +117,17 @@ impl PolicyFlags {
 
     /// Returns the settings whose flags ask for the default value. A definition cannot tell that from no value.
     fn explicit_defaults(&self) -> Vec<PolicySetting> {
-        let settings = [
-            (PolicySetting::Ha, self.ha == Some(false)),
-            (PolicySetting::Replicas, self.replicas == Some(0)),
-            (PolicySetting::Rpo, self.rpo == Some(Rpo::default())),
-        ];
-        let explicit = settings.into_iter().filter(|(_, is_default)| *is_default);
-        explicit.map(|(setting, _)| setting).collect()
+        let mut settings = Vec::new();
+        if self.ha == Some(false) {
+            settings.push(PolicySetting::Ha);
+        }
+        if self.replicas == Some(0) {
+            settings.push(PolicySetting::Replicas);
+        }
+        if self.rpo == Some(Rpo::default()) {
+            settings.push(PolicySetting::Rpo);
+        }
+        settings
     }
 
     /// Lets flags such as `--ha=off` win over the policies that select these VMs.

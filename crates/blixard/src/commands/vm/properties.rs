@@ -179,12 +179,9 @@ impl Properties {
     pub(super) fn read(&self) -> anyhow::Result<Edits<'_>> {
         self.policy_flags().note_zones();
         let mut files = FirstBoot::default();
-        files.user_data = self
-            .user_data
-            .as_deref()
-            .map(user_data::read)
-            .transpose()
-            .context("--user-data")?;
+        if let Some(path) = &self.user_data {
+            files.user_data = Some(user_data::read(path).context("--user-data")?);
+        }
         for value in &self.ssh_keys {
             files
                 .ssh_keys
@@ -236,10 +233,9 @@ impl Edits<'_> {
                 .map(|label| (label.key.clone(), label.value.clone()))
                 .collect();
         }
-        placement.anti_affinity = flags
-            .anti_affinity
-            .clone()
-            .or(placement.anti_affinity.take());
+        if let Some(group) = &flags.anti_affinity {
+            placement.anti_affinity = Some(group.clone());
+        }
         placement.strategy = match flags.strategy {
             Some(StrategyName::Spread) => Strategy::Spread,
             Some(StrategyName::Pack) => Strategy::Pack,
@@ -247,15 +243,18 @@ impl Edits<'_> {
         };
 
         let first_boot = &mut definition.first_boot;
-        if let Some(enabled) = flags
-            .cloud_init
-            .filter(|enabled| *enabled != first_boot.enabled)
+        if let Some(enabled) = flags.cloud_init
+            && enabled != first_boot.enabled
         {
             first_boot.enabled = enabled;
             first_boot.login = enabled;
         }
-        first_boot.login &= !flags.no_login;
-        first_boot.user_data = files.user_data.clone().or(first_boot.user_data.take());
+        if flags.no_login {
+            first_boot.login = false;
+        }
+        if let Some(user_data) = &files.user_data {
+            first_boot.user_data = Some(user_data.clone());
+        }
         if !files.ssh_keys.is_empty() {
             first_boot.ssh_keys.clone_from(&files.ssh_keys);
         }
@@ -272,7 +271,9 @@ impl Edits<'_> {
         definition.priority = flags.priority.unwrap_or(definition.priority);
         definition.max_loss = flags.max_loss.or(definition.max_loss);
         definition.start_delay = flags.start_delay.or(definition.start_delay);
-        definition.cpu = flags.cpu.clone().or(definition.cpu.take());
+        if let Some(cpu) = &flags.cpu {
+            definition.cpu = Some(cpu.clone());
+        }
         definition.on_host_shutdown = flags
             .on_host_shutdown
             .unwrap_or(definition.on_host_shutdown);

@@ -76,7 +76,9 @@ impl Arguments {
     async fn recover(&self, client: &Client, name: &VmName, stays_off: bool) -> anyhow::Result<()> {
         let mut request = RecoverVm::default();
         request.stays_off = stays_off;
-        request.from = self.empty.then(|| "empty".to_owned());
+        if self.empty {
+            request.from = Some("empty".to_owned());
+        }
         let mut plan = client.recover_vm(name, &request).await?;
         if let Some(from) = &self.from
             && plan.problem.is_some()
@@ -139,10 +141,10 @@ fn rows(view: &VmRecoveryView) -> Vec<(Option<usize>, &DiskCopyView)> {
     let mut rows: Vec<(Option<usize>, &DiskCopyView)> = Vec::new();
     let mut usable = 0;
     for copy in &view.copies {
-        let is_alike = |other: &DiskCopyView| {
+        let alike = rows.iter().filter(|(_, other)| {
             other.kind == copy.kind && other.node == copy.node && other.target == copy.target
-        };
-        if rows.iter().filter(|(_, other)| is_alike(other)).count() == ROWS_PER_KIND_MAX {
+        });
+        if alike.count() == ROWS_PER_KIND_MAX {
             continue;
         }
         let mut number = None;
@@ -171,24 +173,26 @@ fn place_in_text(copy: &DiskCopyView) -> String {
     }
 }
 
-/// Returns the copy that a user means. Of several, that is the best one that can be used.
+/// Returns true if a text is the id, the kind, the place or the name of a copy.
+fn is_named(copy: &DiskCopyView, text: &str) -> bool {
+    // The last part of the id of a disk or replica is the number of its node.
+    let has_own_id = !matches!(copy.kind, DiskCopyKind::Disk | DiskCopyKind::Replica);
+    copy.id == text
+        || has_own_id && copy.id.rsplit(':').next() == Some(text)
+        || copy.kind.to_string() == text
+        || place_of(copy) == text
+        || copy.name.as_deref() == Some(text)
+}
+
+/// Returns the copy that a user means. Of several, that is the best copy that can be used.
 fn find<'a>(view: &'a VmRecoveryView, text: &str) -> Result<&'a DiskCopyView, Failure> {
-    let is_meant = |copy: &&DiskCopyView| {
-        // The last part of the id of a disk or replica is the number of its node.
-        let has_own_id = !matches!(copy.kind, DiskCopyKind::Disk | DiskCopyKind::Replica);
-        copy.id == text
-            || has_own_id && copy.id.rsplit(':').next() == Some(text)
-            || copy.kind.to_string() == text
-            || place_of(copy) == text
-            || copy.name.as_deref() == Some(text)
-    };
     let found = match text.parse() {
         Ok(number) if text.len() < 4 => {
             let row = rows(view).into_iter().find(|(own, _)| *own == Some(number));
             row.map(|(_, copy)| copy)
         }
         _ => {
-            let meant = view.copies.iter().filter(is_meant);
+            let meant = view.copies.iter().filter(|copy| is_named(copy, text));
             meant.min_by_key(|copy| copy.obstacle.is_some())
         }
     };

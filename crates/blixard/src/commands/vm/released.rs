@@ -38,15 +38,28 @@ impl Requests {
             .into_iter()
             .map(|(key, value)| (key, Some(value)))
             .collect();
-        change.description = Some(definition.description).filter(|text| !text.is_empty());
         change.firmware = definition.firmware;
-        change.cdrom = definition.cdrom.then_some(true);
-        change.screen = definition.screen.then_some(true);
-        change.login = (!definition.first_boot.login).then_some(false);
+        // The change has only the properties that differ from their defaults.
+        if !definition.description.is_empty() {
+            change.description = Some(definition.description);
+        }
+        if definition.cdrom {
+            change.cdrom = Some(true);
+        }
+        if definition.screen {
+            change.screen = Some(true);
+        }
+        if !definition.first_boot.login {
+            change.login = Some(false);
+        }
 
+        // The requests suffice only if they lead to the same definition.
         let mut described = VmDefinition::from(create.clone());
         change.edit(&mut described).ok()?;
-        (described == request.definition).then_some(Self(create, change))
+        if described != request.definition {
+            return None;
+        }
+        Some(Self(create, change))
     }
 
     /// Creates the VM. Leaves none behind if its properties are refused.

@@ -37,7 +37,8 @@ pub(in crate::commands) async fn retry<T>(
             // Another node may reach a node that this one does not.
             client.switch_node().await;
         }
-        if !std::mem::replace(&mut is_reported, true) {
+        if !is_reported {
+            is_reported = true;
             let why = output::clean(&format!("{:#}", anyhow::Error::from(error)));
             output::note(&format!("waiting for {what}: {why}"));
         }

@@ -99,8 +99,9 @@ impl Screen {
 fn copy(shared: &Shared, mut output: impl Write) -> io::Result<()> {
     loop {
         let mut held = shared.held.lock();
-        let is_idle = |held: &mut Held| held.bytes.is_empty() && !held.is_finished;
-        shared.changed.wait_while(&mut held, is_idle);
+        while held.bytes.is_empty() && !held.is_finished {
+            shared.changed.wait(&mut held);
+        }
         if held.bytes.is_empty() {
             return Ok(());
         }
@@ -108,6 +109,7 @@ fn copy(shared: &Shared, mut output: impl Write) -> io::Result<()> {
         let chunk: Vec<u8> = held.bytes.drain(..count).collect();
         let dropped_bytes = std::mem::take(&mut held.dropped_bytes);
         drop(held);
+
         if dropped_bytes > 0 {
             write!(
                 output,

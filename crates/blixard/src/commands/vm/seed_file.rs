@@ -12,8 +12,11 @@ const ENCODED_BYTES_MAX: u64 = 3 * SEED_BYTES_MAX as u64;
 
 /// Reads a text file, which may be compressed with gzip.
 pub(super) fn read(path: &Path) -> anyhow::Result<String> {
-    let read = || decode(&read_bounded(std::fs::File::open(path)?)?);
-    read().with_context(|| format!("read {}", path.display()))
+    std::fs::File::open(path)
+        .map_err(anyhow::Error::from)
+        .and_then(read_bounded)
+        .and_then(|bytes| decode(&bytes))
+        .with_context(|| format!("read {}", path.display()))
 }
 
 /// Decodes text, which may be compressed with gzip.
@@ -29,11 +32,10 @@ pub(super) fn decode(bytes: &[u8]) -> anyhow::Result<String> {
 
 fn read_bounded(content: impl Read) -> anyhow::Result<Vec<u8>> {
     let mut bytes = Vec::new();
-    if content
+    content
         .take(ENCODED_BYTES_MAX + 1)
-        .read_to_end(&mut bytes)? as u64
-        > ENCODED_BYTES_MAX
-    {
+        .read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > ENCODED_BYTES_MAX {
         bail!(too_large());
     }
     Ok(bytes)

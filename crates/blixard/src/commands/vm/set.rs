@@ -1,4 +1,4 @@
-//! `blixard vm set` and `blixard vm rename`: change a vm, and say when each change takes effect.
+//! `blixard vm set` and `blixard vm rename`: change a VM, and say when each change takes effect.
 
 use anyhow::Context;
 use blixard_api::{AdjustedView, Client, ClientError, FaultKind, PutDefinition, VmView};
@@ -18,8 +18,8 @@ use crate::support::output::{self, Output};
 use crate::support::values;
 use crate::support::{hosts, protections};
 
-/// Most tries to change a definition that other clients change at the same time.
-const TRIES_MAX: usize = 10;
+/// Most attempts to change a definition that other clients change at the same time.
+const ATTEMPTS_MAX: usize = 10;
 
 /// Property that `--unset` resets, by the name of its flag.
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -134,8 +134,8 @@ impl Set {
         change.publish = self
             .publish
             .iter()
-            .filter(|it| it.at.is_none())
-            .map(|it| it.port)
+            .filter(|publication| publication.at.is_none())
+            .map(|publication| publication.port)
             .collect();
         change.unpublish = self.unpublish.clone();
         change.restart = self.restart;
@@ -155,7 +155,10 @@ impl Set {
 
     /// Returns true if a flag changes a property that only a whole definition has.
     fn needs_definition(&self, edits: &Edits<'_>) -> bool {
-        let has_remote_ports = self.publish.iter().any(|it| it.at.is_some());
+        let has_remote_ports = self
+            .publish
+            .iter()
+            .any(|publication| publication.at.is_some());
         !edits.are_empty()
             || !self.unset.is_empty()
             || self.image.is_some()
@@ -168,7 +171,10 @@ impl Set {
     /// Publishes the ports on other nodes, and removes rules.
     fn edit_card(&self, definition: &mut VmDefinition) -> anyhow::Result<()> {
         definition.publish(&Vec::from_iter(
-            self.publish.iter().filter(|it| it.at.is_some()).cloned(),
+            self.publish
+                .iter()
+                .filter(|publication| publication.at.is_some())
+                .cloned(),
         ));
         let rules = &mut definition.card_mut().allow;
         if let Some(rule) = self.removed_rules.iter().find(|rule| !rules.contains(rule)) {
@@ -230,7 +236,7 @@ impl Set {
         protections::confirm(client, &proposal, self.confirmation, "Change the VM?").await
     }
 
-    /// Changes the VM with one request. Returns it, and the differences that only a whole definition can make.
+    /// Changes the VM with one request. Returns the VM, and the differences that only a whole definition can make.
     async fn write(
         &self,
         client: &Client,
@@ -250,7 +256,7 @@ impl Set {
         self.confirm_side_effects(client, changes).await?;
         let image = self.provide_image(client).await?;
         let mut read = client.definition(&self.name).await?;
-        let mut tries = 1;
+        let mut attempts = 1;
         loop {
             let mut released = read.definition.clone();
             changes
@@ -258,9 +264,9 @@ impl Set {
                 .edit(&mut released)
                 .map_err(|rejection| ClientError::Fault(rejection.into()))?;
             let mut request = PutDefinition::new(released.clone()).expecting(&read);
-            self.unset
-                .iter()
-                .for_each(|property| property.reset(&mut request.definition));
+            for property in &self.unset {
+                property.reset(&mut request.definition);
+            }
             self.edit_card(&mut request.definition)?;
             self.edit_container(&mut request.definition, image.as_ref());
             changes.edits.edit(&mut request.definition, false)?;
@@ -283,7 +289,9 @@ impl Set {
                 }
                 Err(error) => error,
             };
-            if tries == TRIES_MAX
+
+            // Only a conflict with another client's change of the same VM is worth another attempt.
+            if attempts == ATTEMPTS_MAX
                 || !matches!(&error, ClientError::Fault(fault) if fault.kind == FaultKind::Conflict)
             {
                 return Err(error.into());
@@ -293,73 +301,61 @@ impl Set {
                 return Err(error.into());
             }
             read = again;
-            tries += 1;
+            attempts += 1;
         }
     }
 
     pub(super) async fn run(&self, client: &Client, changes: &Changes<'_>) -> anyhow::Result<()> {
         let (mut vm, differences) = self.write(client, changes).await?;
         let change = &changes.released;
-        let named = |properties: &[(&'static str, bool)]| -> Vec<&'static str> {
-            properties
-                .iter()
-                .filter(|(_, is_set)| *is_set)
-                .map(|(name, _)| *name)
-                .collect()
-        };
-        let mut now = named(&[
+        let mut now = names_of_changed(&[
             ("restart policy", change.restart.is_some()),
             ("labels", !change.labels.is_empty()),
             ("description", change.description.is_some()),
         ]);
-        let mut at_next_start = named(&[
+        let mut at_next_start = names_of_changed(&[
             ("firmware", change.firmware.is_some()),
             ("screen", change.screen.is_some()),
         ]);
         let has_ports = !change.publish.is_empty() || !change.unpublish.is_empty();
-        let devices = named(&[
+        let devices = names_of_changed(&[
             ("ports", has_ports),
             ("disk size", change.disk_mib.is_some()),
         ]);
-        let size = named(&[
+        let size = names_of_changed(&[
             ("processors", change.vcpus.is_some()),
             ("memory", change.memory_mib.is_some()),
         ]);
         // The command ends only when the router has the new rules, and the guest its CDs and limits.
-        let has_device = differences.iter().any(
-            |Difference {
-                 property, applies, ..
-             }| {
-                property.starts_with("network_cards")
-                    || property.starts_with("hardware") && *applies == Applies::Now
-            },
-        );
+        let has_device = differences.iter().any(changes_live_device);
         let is_live = vm.phase == VmPhase::Running.word()
             && (has_device || !devices.is_empty() || !size.is_empty());
-        let adjusted = if is_live {
-            Some(client.adjust_vm(&vm.name).await)
-        } else {
-            None
-        };
-        let (has_devices, has_size, not_live) = match adjusted {
-            Some(Ok(AdjustedView { not_resized })) => (
-                true,
-                not_resized.is_none(),
-                not_resized.filter(|_| !size.is_empty()),
-            ),
-            Some(Err(error)) => (false, false, Some(error.to_string())),
-            None => (false, false, None),
-        };
+
+        let mut has_devices = false;
+        let mut has_size = false;
+        let mut not_live = None;
+        if is_live {
+            match client.adjust_vm(&vm.name).await {
+                Ok(AdjustedView { not_resized }) => {
+                    has_devices = true;
+                    has_size = not_resized.is_none();
+                    if !size.is_empty() {
+                        not_live = not_resized;
+                    }
+                }
+                Err(error) => not_live = Some(error.to_string()),
+            }
+        }
+
         if has_size {
             vm.options.size_until_restart = None;
         }
         for (has_changed, names) in [(has_devices, devices), (has_size, size)] {
             if has_changed {
-                &mut now
+                now.extend(names);
             } else {
-                &mut at_next_start
+                at_next_start.extend(names);
             }
-            .extend(names);
         }
         self.output.show(
             &Changed {
@@ -373,6 +369,21 @@ impl Set {
             |changed| super::name_of(&changed.vm),
         )
     }
+}
+
+fn names_of_changed(properties: &[(&'static str, bool)]) -> Vec<&'static str> {
+    properties
+        .iter()
+        .filter(|(_, is_changed)| *is_changed)
+        .map(|(name, _)| *name)
+        .collect()
+}
+
+/// Returns true for a change of a network card, or of hardware that changes while the guest runs.
+fn changes_live_device(difference: &Difference) -> bool {
+    let property = &difference.property;
+    property.starts_with("network_cards")
+        || property.starts_with("hardware") && difference.applies == Applies::Now
 }
 
 impl Unset {
@@ -392,10 +403,11 @@ impl Unset {
             Self::Cd => definition.hardware.cds.clear(),
             Self::Device => definition.hardware.devices.clear(),
             Self::Uuid => definition.hardware.uuid = None,
-            Self::Mac => definition
-                .network_cards
-                .iter_mut()
-                .for_each(|card| card.mac = None),
+            Self::Mac => {
+                for card in &mut definition.network_cards {
+                    card.mac = None;
+                }
+            }
             Self::DiskBandwidth => definition.hardware.disk_bandwidth = None,
             Self::DiskIops => definition.hardware.disk_iops = None,
             Self::Env => definition.container.env.clear(),
@@ -415,13 +427,13 @@ pub(in crate::commands) async fn edit(
     change: impl Fn(&mut VmDefinition) -> anyhow::Result<()>,
 ) -> anyhow::Result<Vec<Difference>> {
     let mut read = client.definition(vm).await?;
-    let mut tries = 1;
+    let mut attempts = 1;
     loop {
         let mut request = PutDefinition::new(read.definition.clone()).expecting(&read);
         change(&mut request.definition)?;
         let error = match client.put_definition(vm, &request).await {
             Err(ClientError::Fault(fault))
-                if fault.kind == FaultKind::Conflict && tries < TRIES_MAX =>
+                if fault.kind == FaultKind::Conflict && attempts < ATTEMPTS_MAX =>
             {
                 fault
             }
@@ -432,7 +444,7 @@ pub(in crate::commands) async fn edit(
             return Err(ClientError::Fault(error).into());
         }
         read = again;
-        tries += 1;
+        attempts += 1;
     }
 }
 
@@ -446,10 +458,10 @@ pub(in crate::commands) fn difference_text(difference: &Difference) -> String {
         note,
         ..
     } = difference;
-    let note = note
-        .as_ref()
-        .map(|note| format!("; {note}"))
-        .unwrap_or_default();
+    let note = match note {
+        Some(note) => format!("; {note}"),
+        None => String::new(),
+    };
     let key = super::text::file_key(property);
     let from = super::text::value_with_names(property, from);
     let to = super::text::value_with_names(property, to);
@@ -493,7 +505,7 @@ fn text(
     }
     if differences
         .iter()
-        .any(|it| it.property == "hardware.devices")
+        .any(|difference| difference.property == "hardware.devices")
     {
         for device in &vm.options.devices {
             if let Some(problem) = &device.problem {
@@ -518,7 +530,7 @@ fn text(
     }
 }
 
-/// Renames a vm.
+/// Renames a VM.
 pub(super) async fn rename(
     client: &Client,
     old: &VmName,
@@ -527,11 +539,10 @@ pub(super) async fn rename(
 ) -> anyhow::Result<()> {
     let mut change = VmChange::default();
     change.name = Some(new);
-    let text = |vm: &VmView| {
-        format!(
-            "VM {old} is now {}; its host name follows at its next start\n",
-            vm.name
-        )
-    };
-    output.show(&client.change_vm(old, &change).await?, text, super::name_of)
+    let vm = client.change_vm(old, &change).await?;
+    let text = format!(
+        "VM {old} is now {}; its host name follows at its next start\n",
+        vm.name
+    );
+    output.show(&vm, |_| text, super::name_of)
 }

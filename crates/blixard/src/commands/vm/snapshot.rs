@@ -161,8 +161,8 @@ pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
             job,
             confirmation,
         } => {
-            let each = async |name| delete(client, &vm.name, &name, confirmation, job).await;
-            listing::for_each(snapshots, each).await
+            let delete_one = async |name| delete(client, &vm.name, &name, confirmation, job).await;
+            listing::for_each(snapshots, delete_one).await
         }
     }
 }
@@ -189,18 +189,12 @@ async fn delete(
 
 async fn age_of(client: &Client, vm: &VmName, name: &SnapshotName) -> anyhow::Result<String> {
     let snapshots = client.points(vm).await?.snapshots;
-    let unknown = || {
-        Failure::new(Exit::NotFound, format!("VM {vm} has no snapshot {name}"))
-            .next_step(format!("see `blixard vm snapshot list {vm}`"))
+    let Some(snapshot) = snapshots.iter().find(|snapshot| snapshot.name == *name) else {
+        let failure = Failure::new(Exit::NotFound, format!("VM {vm} has no snapshot {name}"));
+        let next_step = format!("see `blixard vm snapshot list {vm}`");
+        return Err(failure.next_step(next_step).into());
     };
-    Ok(output::age(
-        snapshots
-            .iter()
-            .find(|snapshot| snapshot.name == *name)
-            .ok_or_else(unknown)?
-            .point
-            .created_at,
-    ))
+    Ok(output::age(snapshot.point.created_at))
 }
 
 /// Describes a new point, as the end of a line.

@@ -1,8 +1,8 @@
-//! Text output for vms: lines and tables.
+//! Text output for VMs: lines and tables.
 
 use std::collections::HashMap;
 
-use blixard_api::{ConfinementView, ReplicaView, TransferView, UsageView, VmView, VolumeView};
+use blixard_api::{ConfinementView, ReplicaView, TransferView, UsageView, VmOptionsView, VmView};
 use blixard_core::{Firmware, Power, ProtectionGap, VmDefinition, VmId};
 
 use super::super::replicas;
@@ -85,25 +85,31 @@ pub(in crate::commands) fn state(view: &VmView) -> &str {
     }
 }
 
-/// Explains the state of a VM. For an unknown one, it begins with the phase and the age of the last report.
+/// Explains the state of a VM. For an unknown state, the text begins with the phase and the age of the last report.
 fn reason(view: &VmView) -> Option<String> {
-    let last_report = view
-        .unknown_since
-        .map(|at| format!("{} {} ago", view.phase, output::age(at)));
-    let reason = view.reason.clone().filter(|_| state(view) != "suspended");
-    let moving = view
-        .options
-        .moving_to
-        .map(|node| format!("moving to node {node}"));
-    last_report
-        .into_iter()
-        .chain(reason)
-        .chain(moving)
-        .chain(view.options.recovery.clone())
-        .reduce(|report, reason| format!("{report}; {reason}"))
+    let mut parts = Vec::new();
+    if let Some(at) = view.unknown_since {
+        parts.push(format!("{} {} ago", view.phase, output::age(at)));
+    }
+    if let Some(reason) = &view.reason
+        && state(view) != "suspended"
+    {
+        parts.push(reason.clone());
+    }
+    if let Some(node) = view.options.moving_to {
+        parts.push(format!("moving to node {node}"));
+    }
+    if let Some(recovery) = &view.options.recovery {
+        parts.push(recovery.clone());
+    }
+
+    if parts.is_empty() {
+        return None;
+    }
+    Some(parts.join("; "))
 }
 
-/// Describes the state of a vm in one line. `speed` is the transfer rate of its image, in bytes per second.
+/// Describes the state of a VM in one line. `speed` is the transfer rate of its image, in bytes per second.
 pub(in crate::commands) fn progress(view: &VmView, speed: Option<u64>) -> String {
     let mut text = format!("{}{}", state(view), on_node(view));
     if let Some(transfer) = view.live.as_ref().and_then(|live| live.transfer.as_ref()) {
@@ -121,10 +127,12 @@ pub(in crate::commands) fn progress(view: &VmView, speed: Option<u64>) -> String
     text
 }
 
-/// Returns ` on node N`, or nothing if the vm is not placed.
+/// Returns ` on node N`, or nothing if the VM is not placed.
 pub(super) fn on_node(view: &VmView) -> String {
-    view.node
-        .map_or_else(String::new, |node| format!(" on node {node}"))
+    match view.node {
+        Some(node) => format!(" on node {node}"),
+        None => String::new(),
+    }
 }
 
 fn transfer_text(transfer: &TransferView) -> String {
@@ -191,50 +199,34 @@ fn gap_text(gap: &ProtectionGap) -> String {
 
 /// Returns a line that says why the HA of a VM is at risk, or nothing.
 pub(super) fn gap_note(view: &VmView) -> String {
-    gap_of(view).map_or_else(String::new, |gap| output::clean(&gap_text(gap)) + "\n")
+    match gap_of(view) {
+        Some(gap) => output::clean(&gap_text(gap)) + "\n",
+        None => String::new(),
+    }
 }
 
-/// Formats all details of a vm.
+/// Formats all details of a VM.
 pub(super) fn status(
     view: &VmView,
     definition: Option<&VmDefinition>,
     replica_status: &[ReplicaView],
 ) -> String {
-    // The rows of the replicas replace their summary, unless that also tells of one without a host.
+    // The rows of the replicas replace their summary, unless the summary also counts a replica without a host.
     let has_all_replicas = replica_status.len() >= usize::from(view.options.replicas_wanted);
     let mut table = details(view);
     if !replica_status.is_empty() && has_all_replicas {
         table.remove_pair("replicas");
     }
+
     if let Some(definition) = definition {
-        let mut default = VmDefinition::new(definition.name.clone(), definition.image.clone());
-        default.hardware.balloon = definition.hardware.balloon.map(|_| true);
-        let is_shown = |property: &str| {
-            IN_DETAILS.contains(&property)
-                || property.starts_with("network_cards") && property != "network_cards.model"
-        };
-        for chosen in default.differences(definition) {
-            let value = match chosen.to.as_str() {
-                _ if is_shown(&chosen.property) => continue,
-                "true" => "yes".to_owned(),
-                "false" => "no".to_owned(),
-                other => value_with_names(&chosen.property, other),
-            };
-            table.row([&property_words(&chosen.property), &value]);
-        }
+        add_chosen_properties(&mut table, definition);
     }
     for (name, value) in super::backup_status::policy_rows(view) {
         table.row([&name, &value]);
     }
     replicas::add_rows(&mut table, replica_status);
-    if (view.node.is_none() || view.unknown_since.is_some())
-        && !view
-            .options
-            .protection
-            .as_ref()
-            .is_some_and(|it| it.is_protected)
-        && view.options.replicas.iter().any(|it| it.state.is_whole())
-    {
+
+    if may_need_recovery(view) {
         table.row([
             &"next",
             &format!(
@@ -246,7 +238,45 @@ pub(super) fn status(
     table.render()
 }
 
-/// Returns the details of a vm as names and values.
+/// Adds a row for each property that differs from its default, and that [`details`] does not show.
+fn add_chosen_properties(table: &mut Table, definition: &VmDefinition) {
+    let mut default = VmDefinition::new(definition.name.clone(), definition.image.clone());
+    // A new VM has a balloon, so only the choice to turn it off gets a row.
+    if definition.hardware.balloon.is_some() {
+        default.hardware.balloon = Some(true);
+    }
+
+    for chosen in default.differences(definition) {
+        if is_in_details(&chosen.property) {
+            continue;
+        }
+        let value = match chosen.to.as_str() {
+            "true" => "yes".to_owned(),
+            "false" => "no".to_owned(),
+            other => value_with_names(&chosen.property, other),
+        };
+        table.row([&property_words(&chosen.property), &value]);
+    }
+}
+
+fn is_in_details(property: &str) -> bool {
+    IN_DETAILS.contains(&property)
+        || property.starts_with("network_cards") && property != "network_cards.model"
+}
+
+/// Returns true if a VM has no node that answers, HA does not protect it, and one of its replicas is complete.
+fn may_need_recovery(view: &VmView) -> bool {
+    let options = &view.options;
+    let has_no_node = view.node.is_none() || view.unknown_since.is_some();
+    let is_protected = options
+        .protection
+        .as_ref()
+        .is_some_and(|protection| protection.is_protected);
+    let has_replica = options.replicas.iter().any(|copy| copy.state.is_whole());
+    has_no_node && !is_protected && has_replica
+}
+
+/// Returns the details of a VM as names and values.
 pub(in crate::commands) fn details(view: &VmView) -> Table {
     let mut table = Table::of_pairs();
     table.row([&"name", &view.name]);
@@ -261,6 +291,7 @@ pub(in crate::commands) fn details(view: &VmView) -> Table {
     if let Some(since) = view.unknown_since.or(view.since) {
         table.row([&"since", &format!("{} ago", output::age(since))]);
     }
+
     table.row([&"desired", &desired(view)]);
     table.row([
         &"image",
@@ -284,7 +315,8 @@ pub(in crate::commands) fn details(view: &VmView) -> Table {
         &"restart",
         &format!("{}, {} in this run", view.restart, view.restarts),
     ]);
-    optional_rows(&mut table, view);
+
+    add_optional_rows(&mut table, view);
     for file in &view.config_files {
         let state = match file.changed {
             Some(true) => " (its value has changed since)",
@@ -292,6 +324,7 @@ pub(in crate::commands) fn details(view: &VmView) -> Table {
         };
         table.row([&"config file", &format!("{}{state}", file.source)]);
     }
+
     if let Some(live) = &view.live {
         if let Some(last_exit) = &live.last_exit {
             table.row([&"last exit", last_exit]);
@@ -320,121 +353,126 @@ pub(in crate::commands) fn details(view: &VmView) -> Table {
 
 /// Lists the published ports, also those on other nodes.
 fn published(view: &VmView) -> String {
-    view.options.network.as_ref().map_or_else(
-        || output::list(&view.publish),
-        |card| output::list(card.publish.iter().map(|it| hosts::in_publication(it))),
-    )
+    match &view.options.network {
+        Some(card) => output::list(card.publish.iter().map(|port| hosts::in_publication(port))),
+        None => output::list(&view.publish),
+    }
 }
 
-fn optional_rows(table: &mut Table, view: &VmView) {
+/// Adds the rows that only some VMs have. A row with an empty value is left out.
+fn add_optional_rows(table: &mut Table, view: &VmView) {
     let options = &view.options;
-    let mode = view.options.boot_mode;
-    let labels: Vec<String> = options
+    let labels = options
         .labels
         .iter()
-        .map(|(key, value)| format!("{key}={value}"))
-        .collect();
-    let devices = [
-        (mode.firmware == Firmware::Uefi, "UEFI"),
-        (mode.cdrom, "CD"),
-        (options.screen, "screen"),
-    ];
-    let devices: Vec<&str> = devices
-        .into_iter()
-        .filter_map(|(has, device)| has.then_some(device))
-        .collect();
-    let cloud_init = view
-        .guest
-        .as_ref()
-        .and_then(|guest| guest.cloud_init.as_ref())
-        .map(|progress| {
-            let stage = if progress.is_finished {
-                "finished"
-            } else {
-                "running"
-            };
-            progress.error.as_ref().map_or(stage.to_owned(), |error| {
-                format!("{stage}, first error: {error}")
-            })
-        });
-    let private = options
-        .network
-        .as_ref()
-        .map(|card| card.address.to_string());
-    let reported = view.guest.iter().flat_map(|guest| &guest.addresses);
-    let addresses = output::list(reported.filter(|it| Some(it.to_string()) != private));
-    let volume = |it: &VolumeView| {
-        format!(
-            "{} ({}, {})",
-            it.name,
-            output::mebibytes(it.size_mib),
-            it.state
-        )
+        .map(|(key, value)| format!("{key}={value}"));
+    let snapshots = match options.snapshots {
+        0 => String::new(),
+        count => count.to_string(),
     };
-    let protection = options.protection.as_ref().map(|it| match &it.gap {
-        Some(gap) => format!("at risk: {}; {}", gap.reason, gap.advice),
-        None => "active".to_owned(),
+    let volumes = options.volumes.iter().map(|volume| {
+        let size = output::mebibytes(volume.size_mib);
+        format!("{} ({size}, {})", volume.name, volume.state)
     });
-    let card = options.network.as_ref();
-    let allowed = card
-        .filter(|card| card.isolate)
-        .map(|card| match &card.allow[..] {
-            [] => "from all VMs".to_owned(),
-            rules => format!("except {}", rules.join(", ")),
-        });
-    let lans = options.lans.iter().map(|it| {
-        format!(
-            "{} ({}, {})",
-            it.network,
-            it.ip.as_deref().unwrap_or("dhcp"),
-            it.mac
-        )
-    });
-    for (name, value) in [
-        (
-            "network",
-            card.map(|card| format!("{}, {}.internal", card.address, view.name))
-                .unwrap_or_default(),
-        ),
-        ("MAC address", options.mac.clone().unwrap_or_default()),
-        ("LAN", Vec::from_iter(lans).join(", ")),
-        ("isolated", allowed.unwrap_or_default()),
-        (
-            "outbound",
-            card.map(|card| card.outbound.clone())
-                .filter(|it| it != "all")
-                .unwrap_or_default(),
-        ),
+    let replicas = replicas::copies_text(&options.replicas, options.replicas_wanted);
+
+    let mut rows = Vec::from(network_rows(view));
+    rows.extend([
         ("description", options.description.clone()),
-        ("labels", labels.join(", ")),
-        ("devices", devices.join(", ")),
-        ("addresses", addresses),
-        ("cloud-init", cloud_init.unwrap_or_default()),
-        (
-            "snapshots",
-            Some(options.snapshots)
-                .filter(|count| *count > 0)
-                .map(|count| count.to_string())
-                .unwrap_or_default(),
-        ),
-        (
-            "volumes",
-            Vec::from_iter(options.volumes.iter().map(volume)).join(", "),
-        ),
-        (
-            "replicas",
-            replicas::copies_text(&options.replicas, options.replicas_wanted),
-        ),
-        ("HA", protection.unwrap_or_default()),
-    ]
-    .into_iter()
-    .chain(super::equipment::rows(options))
-    .chain(super::backup_status::rows(options))
-    .chain([("in progress", options.jobs.join(", "))])
-    {
+        ("labels", output::list(labels)),
+        ("devices", devices_text(options)),
+        ("addresses", reported_addresses(view)),
+        ("cloud-init", cloud_init_text(view).unwrap_or_default()),
+        ("snapshots", snapshots),
+        ("volumes", output::list(volumes)),
+        ("replicas", replicas),
+        ("HA", protection_text(options)),
+    ]);
+    rows.extend(super::equipment::rows(options));
+    rows.extend(super::backup_status::rows(options));
+    rows.push(("in progress", options.jobs.join(", ")));
+
+    for (name, value) in rows {
         if !value.is_empty() {
             table.row([&name, &value]);
         }
+    }
+}
+
+/// Returns the rows about the network cards. A row with nothing to say has an empty value.
+fn network_rows(view: &VmView) -> [(&'static str, String); 5] {
+    let options = &view.options;
+    let lans = options.lans.iter().map(|card| {
+        let address = card.ip.as_deref().unwrap_or("dhcp");
+        format!("{} ({address}, {})", card.network, card.mac)
+    });
+
+    let mut network = String::new();
+    let mut isolated = String::new();
+    let mut outbound = String::new();
+    if let Some(card) = &options.network {
+        network = format!("{}, {}.internal", card.address, view.name);
+        if card.isolate {
+            isolated = match &card.allow[..] {
+                [] => "from all VMs".to_owned(),
+                rules => format!("except {}", rules.join(", ")),
+            };
+        }
+        if card.outbound != "all" {
+            outbound = card.outbound.clone();
+        }
+    }
+    [
+        ("network", network),
+        ("MAC address", options.mac.clone().unwrap_or_default()),
+        ("LAN", output::list(lans)),
+        ("isolated", isolated),
+        ("outbound", outbound),
+    ]
+}
+
+fn devices_text(options: &VmOptionsView) -> String {
+    let mut devices = Vec::new();
+    if options.boot_mode.firmware == Firmware::Uefi {
+        devices.push("UEFI");
+    }
+    if options.boot_mode.cdrom {
+        devices.push("CD");
+    }
+    if options.screen {
+        devices.push("screen");
+    }
+    devices.join(", ")
+}
+
+/// Lists the addresses that the guest reports, except its address in the private network, which has its own row.
+fn reported_addresses(view: &VmView) -> String {
+    let card = view.options.network.as_ref();
+    let private = card.map(|card| card.address.to_string());
+    let reported = view.guest.iter().flat_map(|guest| &guest.addresses);
+    output::list(reported.filter(|address| Some(address.to_string()) != private))
+}
+
+fn cloud_init_text(view: &VmView) -> Option<String> {
+    let progress = view.guest.as_ref()?.cloud_init.as_ref()?;
+    let stage = if progress.is_finished {
+        "finished"
+    } else {
+        "running"
+    };
+    Some(match &progress.error {
+        Some(error) => format!("{stage}, first error: {error}"),
+        None => stage.to_owned(),
+    })
+}
+
+fn protection_text(options: &VmOptionsView) -> String {
+    let Some(protection) = &options.protection else {
+        return String::new();
+    };
+    match &protection.gap {
+        Some(gap) => format!("at risk: {}; {}", gap.reason, gap.advice),
+        None => "active".to_owned(),
     }
 }
 
@@ -513,7 +551,34 @@ fn address(view: &VmView) -> Option<String> {
     }
 }
 
-/// Returns a table with one row for each vm.
+/// Explains the state of a VM, or else the risk to its HA, and names the substitutes that its guest has got.
+fn reason_column(view: &VmView) -> String {
+    let mut parts = Vec::new();
+    if let Some(reason) = reason(view) {
+        parts.push(reason);
+    } else if let Some(gap) = gap_of(view) {
+        parts.push(gap.reason.clone());
+    }
+    if let Some(fallbacks) = fallbacks(view) {
+        parts.push(fallbacks.to_owned());
+    }
+    parts.join("; ")
+}
+
+/// Formats the CPU time, the memory and the disk space that a VM uses. An unknown amount is empty.
+fn usage_columns(used: Option<&UsageView>) -> [String; 3] {
+    let Some(used) = used else {
+        return Default::default();
+    };
+    let cpu = match used.cpu_permille {
+        Some(permille) => format!("{}%", (permille + 5) / 10),
+        None => String::new(),
+    };
+    let memory = used.memory_bytes.map(output::bytes).unwrap_or_default();
+    [cpu, memory, output::bytes(used.disk_bytes)]
+}
+
+/// Returns a table with one row for each VM.
 pub(in crate::commands) fn table(vms: &[VmView], usage: &Usage) -> Table {
     let mut table = Table::new(&[
         "NAME", "STATE", "HOST", "HA", "IMAGE", "VCPUS", "CPU-USE", "MEMORY", "MEM-USE", "DISK",
@@ -523,37 +588,31 @@ pub(in crate::commands) fn table(vms: &[VmView], usage: &Usage) -> Table {
         "DISK-USE", "DISK", "VCPUS", "AGE", "IMAGE", "CPU-USE", "MEM-USE", "MEMORY", "PORTS",
     ]);
     for vm in vms {
-        let used = usage.get(&vm.id);
+        let ha = match &vm.options.protection {
+            Some(protection) if protection.is_protected => "active",
+            Some(_) => "at risk",
+            None => "",
+        };
+        let [cpu_use, memory_use, disk_use] = usage_columns(usage.get(&vm.id));
         table.row([
             &vm.name,
             &state(vm),
             &hosts::names(&vm.node),
-            &vm.options
-                .protection
-                .as_ref()
-                .map_or("", |it| if it.is_protected { "active" } else { "at risk" }),
+            &ha,
             &vm.image,
             &vm.vcpus,
-            &used
-                .and_then(|it| it.cpu_permille)
-                .map_or_else(String::new, |permille| format!("{}%", (permille + 5) / 10)),
+            &cpu_use,
             &output::mebibytes(vm.memory_mib),
-            &used
-                .and_then(|it| it.memory_bytes)
-                .map_or_else(String::new, output::bytes),
+            &memory_use,
             &disk_text(vm),
-            &used.map_or_else(String::new, |it| output::bytes(it.disk_bytes)),
+            &disk_use,
             &published(vm),
             &output::age(vm.created_at),
             &address(vm).unwrap_or_default(),
-            &reason(vm)
-                .or_else(|| Some(gap_of(vm)?.reason.clone()))
-                .into_iter()
-                .chain(fallbacks(vm).map(str::to_owned))
-                .reduce(|reason, fallbacks| format!("{reason}; {fallbacks}"))
-                .unwrap_or_default(),
+            &reason_column(vm),
         ]);
     }
+
     if vms.iter().all(|vm| vm.options.protection.is_none()) {
         table.remove("HA");
     }
@@ -572,7 +631,7 @@ pub(in crate::commands) mod tests {
 
     use super::*;
 
-    /// Returns a vm in a phase of its first run.
+    /// Returns a VM in a phase of its first run.
     pub(crate) fn view(phase: &str) -> VmView {
         VmView {
             id: VmId([1; 16]),

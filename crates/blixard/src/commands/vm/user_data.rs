@@ -12,14 +12,12 @@ use crate::failure::Failure;
 
 /// Reads user data, and decodes it if it is base64 of a format of cloud-init.
 pub(super) fn read(path: &Path) -> anyhow::Result<String> {
-    let text = seed_file::read(path)?;
-    let bytes = BASE64
-        .decode(text.split_whitespace().collect::<String>().as_bytes())
-        .ok();
-    let decoded = bytes.and_then(|bytes| seed_file::decode(&bytes).ok());
-    let mut text = decoded
-        .filter(|decoded| has_header(decoded) || is_private_key(decoded))
-        .unwrap_or(text);
+    let mut text = seed_file::read(path)?;
+    if let Some(decoded) = decode_base64(&text)
+        && (has_header(&decoded) || is_private_key(&decoded))
+    {
+        text = decoded;
+    }
     if is_private_key(&text) {
         bail!(
             Failure::usage(format!(
@@ -29,6 +27,7 @@ pub(super) fn read(path: &Path) -> anyhow::Result<String> {
             .next_step("give its public key with --ssh-key")
         );
     }
+
     // A script whose first line ends with CR names no interpreter that exists.
     if has_header(&text)
         && text.starts_with('#')
@@ -46,4 +45,10 @@ pub(super) fn read(path: &Path) -> anyhow::Result<String> {
         seed_file::too_large()
     );
     Ok(text)
+}
+
+fn decode_base64(text: &str) -> Option<String> {
+    let digits: String = text.split_whitespace().collect();
+    let bytes = BASE64.decode(digits.as_bytes()).ok()?;
+    seed_file::decode(&bytes).ok()
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use anyhow::{Context, anyhow, bail, ensure};
 use blixard_api::{Client, ClientError, FaultKind};
 use blixard_core::{VmName, VmPhase};
-use blixard_transport::tunnel::Stream;
+use blixard_transport::tunnel::{Socket, Stream};
 use des::Des;
 use des::cipher::{BlockEncrypt, KeyInit};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
@@ -54,19 +54,28 @@ pub(super) async fn run(client: &Client, name: &VmName, port: Option<u16>) -> an
     output::note(&format!(
         "open vnc://{address} in a VNC viewer, with the password {text}; Ctrl-C ends"
     ));
-    let show = |mut viewer| async move {
-        let checked = timeout(LOGIN_TIMEOUT, check_password(&mut viewer, password)).await;
-        checked.map_err(|_| anyhow!("the viewer has sent no password in time"))??;
-        let mut screen = Stream::new(client.tunnel_to_screen(name).await?.into_inner());
-        timeout(GUEST_TIMEOUT, greet_qemu(&mut screen))
-            .await
-            .map_err(|_| anyhow!("the VM does not answer"))??;
-        pass(viewer, screen).await
-    };
+    let target = format!("the screen of VM {name}");
     tokio::select! {
-        _ = serve(listener, format!("the screen of VM {name}"), show) => Ok(()),
+        _ = serve(listener, target, |viewer| serve_viewer(client, name, viewer, password)) => Ok(()),
         () = interrupted => Ok(()),
     }
+}
+
+/// Connects a viewer to the guest's screen, once the viewer has proved that it knows the password.
+async fn serve_viewer(
+    client: &Client,
+    name: &VmName,
+    mut viewer: Socket,
+    password: Password,
+) -> anyhow::Result<()> {
+    let checked = timeout(LOGIN_TIMEOUT, check_password(&mut viewer, password)).await;
+    checked.map_err(|_| anyhow!("the viewer has sent no password in time"))??;
+
+    let mut screen = Stream::new(client.tunnel_to_screen(name).await?.into_inner());
+    timeout(GUEST_TIMEOUT, greet_qemu(&mut screen))
+        .await
+        .map_err(|_| anyhow!("the VM does not answer"))??;
+    pass(viewer, screen).await
 }
 
 /// Reports at once what would fail for every viewer.
@@ -102,9 +111,9 @@ fn new_password() -> anyhow::Result<Password> {
 fn response(password: Password, mut challenge: [u8; 16]) -> [u8; 16] {
     // All viewers reverse the bits of each byte, although the RFC does not say so.
     let cipher = Des::new(&password.map(u8::reverse_bits).into());
-    challenge
-        .chunks_mut(8)
-        .for_each(|block| cipher.encrypt_block(block.into()));
+    for block in challenge.chunks_mut(8) {
+        cipher.encrypt_block(block.into());
+    }
     challenge
 }
 

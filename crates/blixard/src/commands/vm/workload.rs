@@ -41,7 +41,14 @@ struct OwnOutput {
 }
 
 fn position_of(wanted: &[u8], bytes: &[u8]) -> Option<usize> {
-    bytes.windows(wanted.len()).position(|it| it == wanted)
+    bytes
+        .windows(wanted.len())
+        .position(|window| window == wanted)
+}
+
+/// Returns true if the rest of a console's output may begin init's last line, or is half of a line end.
+fn may_be_end(rest: &[u8]) -> bool {
+    rest.starts_with(END) || END.starts_with(rest) || rest == b"\r"
 }
 
 /// Removes the carriage return that the console adds to each line.
@@ -71,20 +78,23 @@ impl OwnOutput {
         }
 
         let length = self.held.len();
-        let may_be_end = |at: &usize| {
-            let rest = &self.held[*at..];
-            rest.starts_with(END) || END.starts_with(rest) || rest == b"\r"
-        };
         let mut recent = length.saturating_sub(AFTER_END_BYTES_MAX)..length;
-        let free = recent.find(may_be_end).unwrap_or(length);
+        let free = recent
+            .find(|at| may_be_end(&self.held[*at..]))
+            .unwrap_or(length);
         with_plain_line_ends(&Vec::from_iter(self.held.drain(..free)))
     }
 
     /// Returns what was held back in vain, at the end of the console.
     fn rest(self) -> Vec<u8> {
-        let last_end = self.held.windows(END.len()).rposition(|it| it == END);
-        let own = last_end.unwrap_or(self.held.len());
-        with_plain_line_ends(&self.held[..if self.has_begun { own } else { 0 }])
+        if !self.has_begun {
+            return Vec::new();
+        }
+        let last_end = self
+            .held
+            .windows(END.len())
+            .rposition(|window| window == END);
+        with_plain_line_ends(&self.held[..last_end.unwrap_or(self.held.len())])
     }
 }
 
@@ -150,9 +160,10 @@ async fn print_until_end(client: &Client, start: &Wait) -> anyhow::Result<VmView
     };
 
     let mut own = OwnOutput::default();
-    let mut filter = match io::stdout().is_terminal() {
-        true => LogFilter::default(),
-        false => LogFilter::without_colours(),
+    let mut filter = if io::stdout().is_terminal() {
+        LogFilter::default()
+    } else {
+        LogFilter::without_colours()
     };
     let mut screen = Screen::start(io::stdout(), LOG_BYTES_MAX)?;
 
@@ -212,16 +223,17 @@ fn exit_code(view: &VmView) -> anyhow::Result<u8> {
     if view.phase == VmPhase::Stopped.word() && view.desired.power == Power::On {
         return Ok(0);
     }
-    let digits = reason.strip_prefix(EXITED).map(|rest| {
-        let end = rest.find(|c: char| !c.is_ascii_digit());
-        &rest[..end.unwrap_or(rest.len())]
-    });
-    let reason = output::clean(reason);
-    let failure = Failure::new(
-        Exit::WaitFailed,
-        format!("VM {name} has no exit code: {reason}"),
-    );
-    Ok(digits.and_then(|it| it.parse().ok()).ok_or(failure)?)
+    if let Some(code) = code_in_reason(reason) {
+        return Ok(code);
+    }
+    let text = format!("VM {name} has no exit code: {}", output::clean(reason));
+    Err(Failure::new(Exit::WaitFailed, text).into())
+}
+
+fn code_in_reason(reason: &str) -> Option<u8> {
+    let rest = reason.strip_prefix(EXITED)?;
+    let end = rest.find(|c: char| !c.is_ascii_digit());
+    rest[..end.unwrap_or(rest.len())].parse().ok()
 }
 
 #[cfg(test)]

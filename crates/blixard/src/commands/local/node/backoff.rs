@@ -31,12 +31,16 @@ impl StartBackoff {
         // Other processes inherit the variables from a service that is not theirs.
         let is_main = std::env::var("SYSTEMD_EXEC_PID")
             .is_ok_and(|pid| pid.parse() == Ok(std::process::id()));
-        let folders =
-            std::env::var_os("RUNTIME_DIRECTORY").filter(|folders| is_main && !folders.is_empty());
-        let folder = folders.and_then(|folders| std::env::split_paths(&folders).next());
-        Self {
-            file: folder.map(|folder| folder.join(COUNT_FILE)),
+        if is_main
+            && let Some(folders) = std::env::var_os("RUNTIME_DIRECTORY")
+            && !folders.is_empty()
+            && let Some(folder) = std::env::split_paths(&folders).next()
+        {
+            return Self {
+                file: Some(folder.join(COUNT_FILE)),
+            };
         }
+        Self { file: None }
     }
 
     /// Counts this start as failed, and waits as long as the earlier failures demand.
