@@ -302,13 +302,12 @@ async fn decide(
     let was_used = raft.read(|state| Some(request.node.id) <= state.last_removed);
     if was_used && request.is_rehearsal && request.node.labels.contains_key(CHOOSING_LABEL) {
         // Events, logs and users would take a new node with this number for the removed one.
-        let taken = Rejection::NodeIdTaken(request.node.id);
-        return JoinAnswer::Refused(JoinRefusal::Rejected(taken));
+        return refused(Rejection::NodeIdTaken(request.node.id));
     }
     let token = request.secret.map(|secret| (secret.token, secret.hash()));
     match raft.read(|state| state.may_admit(&request.node, token.as_ref(), clock::now())) {
         // Any key can send a request, so a refusal must not cost the cluster a log entry.
-        Err(rejection) => return JoinAnswer::Refused(JoinRefusal::Rejected(rejection)),
+        Err(rejection) => return refused(rejection),
         Ok(()) if request.is_rehearsal => return JoinAnswer::WouldAdmit,
         Ok(()) => {}
     }
@@ -336,9 +335,14 @@ async fn decide(
                 members: members(raft),
             }
         }
-        Ok(Err(rejection)) => JoinAnswer::Refused(JoinRefusal::Rejected(rejection)),
+        Ok(Err(rejection)) => refused(rejection),
         Err(error) => JoinAnswer::TryLater(error.to_string()),
     }
+}
+
+/// Answers with a rejection, in the form that a joining node of any release can decode.
+fn refused(rejection: Rejection) -> JoinAnswer {
+    JoinAnswer::Refused(JoinRefusal::Rejected(rejection.into_released()))
 }
 
 /// Returns true if the state has this record of a node, apart from the time at which the node has joined.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use blixard_core::{BlobHash, EndpointId};
+use blixard_core::BlobHash;
 use iroh_docs::NamespaceId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};

@@ -47,9 +47,9 @@ pub(super) use path_selector::DirectFirst;
 use rate_limit::ForwardLimiter;
 pub use wire::{Frame, ReachResponse, Request};
 // Name of release 0.2.0.
+use wire::FORWARDERS_MAX;
 #[doc(hidden)]
 pub use wire::ReachResponse as Answer;
-use wire::FORWARDERS_MAX;
 
 /// Time without an answer after which other members are asked for a route. A successful dial takes less, except on
 /// the longest paths.

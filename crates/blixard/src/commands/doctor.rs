@@ -172,10 +172,11 @@ fn text(checkups: &[Checkup]) -> String {
             text += &format!(
                 "{}{blanks} {about:<10} {}\n",
                 output::state(word),
-                output::clean(says)
+                hosts::in_text(&output::clean(says))
             );
             if let Some(advice) = advice {
-                text += &format!("{:20}to do: {}\n", "", output::clean(advice));
+                let advice = hosts::in_text(&output::clean(advice));
+                text += &format!("{:20}to do: {advice}\n", "");
             }
         }
     }
@@ -184,6 +185,8 @@ fn text(checkups: &[Checkup]) -> String {
 
 #[cfg(test)]
 mod tests {
+    use blixard_api::NodeNameView;
+
     use super::*;
 
     #[test]
@@ -205,5 +208,20 @@ mod tests {
                         warning  disk       it is slow\n                    to do: use a faster one\n\
                         ok       kvm        KVM runs guests\n";
         assert_eq!(text(&all), expected);
+    }
+
+    #[test]
+    fn findings_and_advice_call_hosts_by_their_names() {
+        let silent = NodeId(71);
+        hosts::set_directory(vec![NodeNameView::new(silent, Some("rack".to_owned()))]);
+        let finding = Finding::failure("peers", "node 71 does not answer", "start node 71");
+        let checkup = Checkup {
+            node: None,
+            findings: vec![finding],
+        };
+
+        let expected =
+            "failure  peers      rack does not answer\n                    to do: start rack\n";
+        assert_eq!(text(&[checkup]), expected);
     }
 }

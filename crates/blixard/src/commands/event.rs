@@ -149,10 +149,14 @@ fn time(event: &EventView) -> String {
 
 /// Formats the event, and names its cause if that is a client.
 fn text(event: &EventView) -> String {
+    let sentence = match (&event.parts, hosts::shown_directory()) {
+        (Some(parts), Some(directory)) => parts.with_names(|node| directory.name(node)),
+        _ => event.text.clone(),
+    };
     if event.by.starts_with("node ") || event.by == "nobody" {
-        event.text.clone()
+        sentence
     } else {
-        format!("{} (by {})", event.text, event.by)
+        format!("{sentence} (by {})", event.by)
     }
 }
 
@@ -198,6 +202,7 @@ mod tests {
             node: None,
             by: by.to_owned(),
             text: text.to_owned(),
+            parts: None,
         }
     }
 

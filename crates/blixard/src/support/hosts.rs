@@ -27,7 +27,8 @@ fn directory() -> Option<Arc<Directory>> {
     DIRECTORY.read().clone()
 }
 
-fn set_directory(views: Vec<NodeNameView>) -> Arc<Directory> {
+/// Replaces the directory with these names.
+pub(crate) fn set_directory(views: Vec<NodeNameView>) -> Arc<Directory> {
     let directory = Arc::new(Directory::new(views));
     *DIRECTORY.write() = Some(directory.clone());
     directory

@@ -51,6 +51,7 @@ fn event(number: u64, text: &str) -> EventView {
         node: None,
         by,
         text,
+        parts: None,
     }
 }
 

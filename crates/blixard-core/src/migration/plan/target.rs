@@ -344,7 +344,7 @@ fn best_target(
         && !open.contains(&node)
     {
         return Err(Obstacle::lasting(format!(
-            "its node {node} does not answer"
+            "it is on node {node}, which does not answer"
         )));
     }
 

@@ -181,6 +181,12 @@ fn removed(message: String) -> anyhow::Error {
         .into()
 }
 
+fn is_about_invalid_value(error: &anyhow::Error) -> bool {
+    error
+        .downcast_ref::<blixard_core::Rejection>()
+        .is_some_and(|rejection| rejection.explain().class == blixard_core::RefusalClass::Invalid)
+}
+
 fn start_failure(error: StartError) -> anyhow::Error {
     match error {
         StartError::Refused(refusal) => Failure::new(
@@ -192,12 +198,7 @@ fn start_failure(error: StartError) -> anyhow::Error {
         StartError::Removed(id) => removed(format!("node {id} was removed from its cluster")),
         StartError::Damaged(damage) => damage.into(),
         // Only the settings of a new cluster can be invalid.
-        StartError::Failed(error)
-            if matches!(
-                error.downcast_ref(),
-                Some(blixard_core::Rejection::Invalid(_))
-            ) =>
-        {
+        StartError::Failed(error) if is_about_invalid_value(&error) => {
             Failure::usage(format!("start the node: {error:#}")).into()
         }
         StartError::Failed(error) => error.context("start the node"),

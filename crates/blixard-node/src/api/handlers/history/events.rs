@@ -54,6 +54,7 @@ impl EventQuery {
 
 fn view(state: &ClusterState, event: &Event) -> EventView {
     let by = crate::api::services::operation_view::name_of_actor(state, event.by);
+    let text = event.what.text();
     EventView {
         number: event.number,
         at: event.at,
@@ -62,7 +63,8 @@ fn view(state: &ClusterState, event: &Event) -> EventView {
         image: event.what.image().cloned(),
         node: event.what.node(),
         by,
-        text: event.what.to_string(),
+        text: text.to_string(),
+        parts: text.mentions_host().then_some(text),
         failover: FailoverEventView::of(&event.what),
     }
 }
@@ -135,6 +137,7 @@ fn missed(state: &ClusterState, after: u64) -> Option<EventView> {
         node: None,
         by: "nobody".to_owned(),
         text: format!("{missed} earlier events are no longer stored"),
+        parts: None,
         failover: None,
     })
 }
