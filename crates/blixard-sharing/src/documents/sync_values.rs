@@ -359,7 +359,7 @@ mod tests {
     fn values_of_a_joined_document_are_fetched_up_to_a_limit() {
         let entry = |key: &str, value: u8, bytes: u64| Entry {
             key: key.parse().unwrap(),
-            author: EndpointId([1; 32]),
+            author: blixard_core::EndpointId([1; 32]),
             hash: BlobHash([value; 32]),
             bytes,
             stamp_us: 1,
