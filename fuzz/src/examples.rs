@@ -942,6 +942,20 @@ pub(crate) fn requests() -> Examples {
             head("POST /v1/operations/6a1f0c9d2e4b8a37/cancel", ""),
         ),
         (
+            "vm_import_begin",
+            with_body("POST /v1/vm-imports", json!({ "name": "mail" })),
+        ),
+        (
+            "vm_import_create",
+            with_body(
+                "POST /v1/vm-imports/6a1f0c9d2e4b8a37/vm",
+                json!({
+                    "vm": { "definition": { "name": "mail", "image": "mail", "volumes": ["mail-disk1"] } },
+                    "volumes": [{ "name": "mail-disk1", "size": 64, "image": "mail-disk1" }],
+                }),
+            ),
+        ),
+        (
             "trash_restore",
             with_body(
                 "POST /v1/trash/restore",

@@ -51,6 +51,7 @@ mod teams;
 mod tokens;
 mod transfers;
 mod trash;
+mod vm_imports;
 pub use attachments::*;
 pub use availability::*;
 pub use batches::*;
@@ -90,6 +91,7 @@ pub use teams::*;
 pub use tokens::*;
 pub use transfers::*;
 pub use trash::*;
+pub use vm_imports::*;
 
 /// The cluster as one node sees it.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]

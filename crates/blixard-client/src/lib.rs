@@ -1,5 +1,5 @@
-//! What a client of Blixard does beyond single requests: it waits for VMs, follows operations, and plans and applies
-//! files. The command line and the provider for OpenTofu are built on this library.
+//! What a client of Blixard does beyond single requests: it waits for VMs, follows operations, plans and applies
+//! files, and [imports](import) images. The command line and the provider for OpenTofu are built on this library.
 //!
 //! [`blixard_api::Client`] sends single requests, and [`ClusterClient`] adds the work that takes time. This program
 //! creates a VM, and waits until the VM runs:
@@ -39,6 +39,7 @@ mod cluster;
 mod error;
 mod host_entries;
 mod hosts;
+pub mod import;
 #[doc(hidden)]
 pub mod internal;
 mod network;

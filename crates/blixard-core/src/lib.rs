@@ -131,7 +131,7 @@ pub use notification::{
 pub use operation::{
     BackupRestore, Detach, ImageDownload, Operation, OperationChange, OperationEnd,
     OperationFailure, OperationSteps, OperationVm, Operations, Rebalance, Restore, RestoreStep,
-    Takeover,
+    Takeover, VmImport, VmImportStep,
 };
 pub use placement::{Fit, NodeVerdict, RefusalReason, Resource, Verdict};
 pub use point::{

@@ -33,8 +33,24 @@ pub enum Event<'a> {
     },
     /// The hash of this file is being computed.
     Verifying(&'a str),
-    /// This step of the conversion of a container has begun.
+    /// This step has begun, such as one of the conversion of a container. It counts no bytes.
     Converting(&'a str),
+    /// A step that counts bytes has gone on, such as the unpacking of a disk.
+    Working {
+        /// The step.
+        step: &'a str,
+        /// Bytes of the step that are done.
+        bytes: u64,
+    },
+    /// Content has gone to a node.
+    Sending {
+        /// Name of the file.
+        name: &'a str,
+        /// Bytes that are sent.
+        bytes_done: u64,
+        /// Its size, if that is known.
+        bytes_total: Option<u64>,
+    },
     /// The last step has ended.
     Idle,
 }
@@ -131,7 +147,7 @@ impl Downloader {
         };
         let mut found = look_up(address).await;
         let first = found.first().copied();
-        found.retain(|it| is_allowed(*it));
+        found.retain(|address| is_allowed(*address));
         match first {
             Some(refused) if found.is_empty() => {
                 let message = format!(

@@ -1,8 +1,8 @@
 //! Finds and downloads images: the names of the library, the servers of publishers, their lists of hashes, and
 //! registries of containers.
 //!
-//! A node uses this crate for the operation that downloads an image, and the command line for a server that only its
-//! own host reaches. Both get a verified file, and import that like any other.
+//! `import/fetch.rs` of `blixard-client` drives every download: on a node as an operation, and on a client for a server
+//! that only its own host reaches.
 //!
 //! This crate is a part of `blixard-node` and of the program `blixard`. Its items may change in any release.
 

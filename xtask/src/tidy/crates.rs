@@ -35,7 +35,14 @@ const CRATES: &[(&str, &[&str])] = &[
     ),
     (
         "blixard-client",
-        &["blixard-api", "blixard-core", "blixard-runtime"],
+        &[
+            "blixard-api",
+            "blixard-containers",
+            "blixard-core",
+            "blixard-disks",
+            "blixard-images",
+            "blixard-runtime",
+        ],
     ),
     (
         "blixard-repository",
@@ -121,7 +128,6 @@ const CRATES: &[(&str, &[&str])] = &[
         "blixard-node",
         &[
             "blixard-client",
-            "blixard-containers",
             "blixard-images",
             "blixard-oidc",
             "blixard-outbound",

@@ -4,7 +4,10 @@ use blixard_core::OperationId;
 use http::Method;
 
 use super::{Client, ClientError};
-use crate::views::{BeginOperation, OperationFilter, OperationView};
+use crate::views::{
+    AddImage, BeginOperation, BeginVmImport, CreateImportedVm, DefinedView, ImageView,
+    OperationFilter, OperationView,
+};
 
 impl Client {
     /// Begins an operation. The cluster carries it out, also if this client goes away.
@@ -40,5 +43,39 @@ impl Client {
     pub async fn cancel_operation(&self, id: OperationId) -> Result<OperationView, ClientError> {
         let path = format!("/v1/operations/{id}/cancel");
         self.call(Method::POST, &path, None::<&()>).await
+    }
+
+    /// Begins the import of a VM, from feature level 5 on. The cluster removes the images of the import at its end,
+    /// also if this client goes away.
+    #[doc(hidden)]
+    pub async fn begin_vm_import(
+        &self,
+        request: &BeginVmImport,
+    ) -> Result<OperationView, ClientError> {
+        self.call(Method::POST, "/v1/vm-imports", Some(request))
+            .await
+    }
+
+    /// Adds an uploaded disk as an image of the import of a VM. A disk with data need not boot.
+    #[doc(hidden)]
+    pub async fn add_imported_disk(
+        &self,
+        id: OperationId,
+        request: &AddImage,
+        is_data: bool,
+    ) -> Result<ImageView, ClientError> {
+        let path = format!("/v1/images?data={is_data}&operation={id}");
+        self.call(Method::POST, &path, Some(request)).await
+    }
+
+    /// Creates the VM of an import and its volumes: all of them, or none.
+    #[doc(hidden)]
+    pub async fn create_imported_vm(
+        &self,
+        id: OperationId,
+        request: &CreateImportedVm,
+    ) -> Result<DefinedView, ClientError> {
+        let path = format!("/v1/vm-imports/{id}/vm");
+        self.call(Method::POST, &path, Some(request)).await
     }
 }

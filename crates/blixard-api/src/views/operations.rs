@@ -139,6 +139,8 @@ pub enum OperationKind {
     Detach,
     /// The download of an image.
     Download,
+    /// Imports a VM from another hypervisor.
+    VmImport,
     /// A kind that only a newer release knows.
     #[serde(other)]
     Unknown,

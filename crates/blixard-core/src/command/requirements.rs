@@ -16,7 +16,8 @@ impl Change {
     /// Returns the lowest feature level whose releases can read this change.
     pub fn level(&self) -> FeatureLevel {
         match self {
-            Self::ReportStamp(..) | Self::Operation(_, OperationChange::Recover(_)) => {
+            Self::ReportStamp(..)
+            | Self::Operation(_, OperationChange::Recover(_) | OperationChange::ImportVm(_)) => {
                 FeatureLevel::FIFTH
             }
             Self::Availability(

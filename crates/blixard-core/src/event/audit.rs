@@ -230,6 +230,7 @@ impl AuditEntry {
             [recipient, "removed"] if recipient.starts_with("recipient=") => {
                 Some("remove recipient")
             }
+            ["import", "vm", ..] => Some("import vm"),
             ["logins", ..] => Some("rotate logins"),
             [target, "added"] if target.starts_with("target=") => Some("add target"),
             [target, "removed"] if target.starts_with("target=") => Some("remove target"),

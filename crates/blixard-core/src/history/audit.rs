@@ -3,7 +3,7 @@
 use crate::cluster::Actor;
 use crate::event::OBJECT_CHARS_MAX;
 use crate::limits::listed;
-use crate::operation::OperationChange;
+use crate::operation::{OperationChange, VmImportStep};
 use crate::point::{AttachmentChange, JobKind, RestoreSource};
 use crate::team::{self, TeamChange};
 use crate::vm::VmDefinition;
@@ -295,6 +295,9 @@ fn audited_operation(state: &State, command: &Command) -> Option<(AuditOperation
             AuditOperation::ChangeSettings,
             migration::move_object(state, change)?,
         ),
+        Change::Operation(_, OperationChange::ImportVm(step)) => {
+            return audited_import_step(state, command, step);
+        }
         Change::Operation(id, change) if matches!(command.by, Actor::Client(_)) => (
             AuditOperation::ChangeSettings,
             operation_object(state, *id, change)?,
@@ -347,6 +350,22 @@ fn audited_operation(state: &State, command: &Command) -> Option<(AuditOperation
     })
 }
 
+/// Gives a step of the import of a VM the entry of the command that has the same effect.
+fn audited_import_step(
+    state: &State,
+    command: &Command,
+    step: &VmImportStep,
+) -> Option<(AuditOperation, String)> {
+    let change = match step {
+        VmImportStep::Begin { vm, .. } => {
+            return Some((AuditOperation::ChangeSettings, format!("import vm {vm}")));
+        }
+        VmImportStep::AddDisk { image, .. } => Change::AddImage(*image.clone()),
+        VmImportStep::CreateVm { vm, .. } => Change::DefineVm(vm.clone()),
+    };
+    audited_operation(state, &Command { change, ..*command })
+}
+
 /// Returns the object of the audit entry for a request of a client.
 fn operation_object(state: &State, id: OperationId, change: &OperationChange) -> Option<String> {
     Some(match change {
@@ -395,7 +414,8 @@ fn operation_object(state: &State, id: OperationId, change: &OperationChange) ->
             format!("download image {} from={}", it.image, it.source)
         }
         OperationChange::Cancel => format!("cancel operation {id}"),
-        OperationChange::Assign(_)
+        OperationChange::ImportVm(_)
+        | OperationChange::Assign(_)
         | OperationChange::Move(..)
         | OperationChange::Expire
         | OperationChange::End(_) => return None,

@@ -8,6 +8,7 @@ use super::record::{Operation, OperationChange, OperationFailure, OperationSteps
 use super::recovery::{begin_recovery, recovery_event};
 use super::refusal::OperationRefusal;
 use super::restore::{assign_import, begin_restore, begin_takeover, check_import, restart_events};
+use super::vm_import;
 use crate::cluster::{Actor, ClientRole};
 use crate::limits::{self, Checked};
 use crate::migration::{Cordon, MigrationChange, MigrationStep};
@@ -54,6 +55,9 @@ impl State {
             OperationSteps::Detach(_) => {
                 "the VM no longer lists the volume: `blixard volume attach` gives it back"
             }
+            OperationSteps::VmImport(import) if import.is_created => {
+                "the VM exists already, and its node fills the volumes"
+            }
             _ => return Ok(()),
         };
         Err(OperationRefusal::CannotBeCancelled {
@@ -81,6 +85,7 @@ pub(crate) fn change_operation(
         OperationChange::Rebalance(rebalance) => check_rebalance(state, id, rebalance)?,
         OperationChange::Detach(volume, _) => begin_detach(state, id, *volume, at)?,
         OperationChange::Download(download) => check_download(state, id, download)?,
+        OperationChange::ImportVm(step) => return vm_import::take_step(state, id, step, command),
         OperationChange::Cancel => cancel_operation(state, id, command.by, at)?,
         OperationChange::Assign(node) => assign_import(state, id, *node)?,
         OperationChange::Move(vm, migration) => begin_next_move(state, id, *vm, *migration)?,
@@ -106,6 +111,7 @@ pub(crate) fn operation_events(
             vec![EventKind::VmCreated { vm }]
         }
         OperationChange::Recover(recovery) => Vec::from_iter(recovery_event(state, recovery)),
+        OperationChange::ImportVm(step) => vm_import::step_events(state, id, step),
         OperationChange::Detach(volume, _) => detach_events(state, *volume),
         OperationChange::Move(vm, migration) => {
             Vec::from_iter(state.move_event(&MigrationChange::Begin(*vm, *migration)))
@@ -156,7 +162,7 @@ fn cancel_operation(state: &mut State, id: OperationId, by: Actor, at: UnixMs) -
                 let _ = state.step_move(vm, child.into(), &cancel_move, by);
             }
         }
-        OperationSteps::Detach(_) | OperationSteps::Download(_) => {}
+        OperationSteps::Detach(_) | OperationSteps::Download(_) | OperationSteps::VmImport(_) => {}
     }
     let failure = OperationFailure::new(ErrorCode::Cancelled, CANCELLED);
     end_operation(state, id, Some(failure), at);
@@ -208,6 +214,9 @@ pub(super) fn expiry_of(operation: &Operation) -> OperationFailure {
         }
         None if matches!(operation.task, OperationSteps::Download(_)) => {
             "it has taken more than a day"
+        }
+        None if matches!(operation.task, OperationSteps::VmImport(_)) => {
+            "its client has not uploaded the disks within a week"
         }
         None => {
             "the VM's node has not taken the volume away in time, and now waits until the guest has it unmounted: \

@@ -27,6 +27,8 @@ impl State {
                 OperationSteps::Restore(_) | OperationSteps::Download(_) => {
                     plan_import(self, operation, open, steady)
                 }
+                // Its client takes the steps.
+                OperationSteps::VmImport(_) => None,
                 OperationSteps::Drain(node) => plan_end_of_drain(self, *node, open),
                 OperationSteps::Rebalance(it) => plan_next_move(self, operation, it, open, now),
                 // Their nodes report what they have done.

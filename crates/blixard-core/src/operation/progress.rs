@@ -16,6 +16,9 @@ use super::recovery::{new_recovery, progress_of_promotion};
 use super::restore::{
     advance_restore, new_import, new_restore, new_takeover, restart_after_restore,
 };
+use super::vm_import::{
+    VmImport, VmImportStep, end_earlier_import, progress_of_import, remove_images,
+};
 use crate::cluster::{Actor, FeatureLevel};
 use crate::limits::{
     ENDED_OPERATIONS_MAX, ENDED_OPERATIONS_PER_VM_MAX, ENDED_OTHER_OPERATIONS_MAX,
@@ -123,6 +126,13 @@ fn requested_operation(
             (volume.vm, OperationSteps::Detach(detach))
         }
         OperationChange::Download(download) => (None, OperationSteps::Download(download.clone())),
+        OperationChange::ImportVm(step) => {
+            let VmImportStep::Begin { vm, shares_images } = &**step else {
+                return None;
+            };
+            let import = VmImport::new(vm.clone(), *shares_images);
+            (None, OperationSteps::VmImport(import))
+        }
         OperationChange::Move(vm, migration) => {
             let task = OperationSteps::Migration(*migration);
             let operation = new_operation(state, command, migration.id.into(), Some(*vm), task);
@@ -246,11 +256,20 @@ pub(crate) fn update_operations(
     command: &Command,
     begun: Vec<Operation>,
 ) -> Vec<EventKind> {
+    let mut events = Vec::new();
     for operation in begun {
+        if let OperationSteps::VmImport(import) = &operation.task {
+            events.extend(end_earlier_import(state, import, command.at));
+        }
         record_operation(state, operation, command.at);
     }
 
-    advance_operations(state, only_vm_of(&command.change), command)
+    events.extend(advance_operations(
+        state,
+        only_vm_of(&command.change),
+        command,
+    ));
+    events
 }
 
 /// Takes the next steps of the operations of one VM, or of all operations. Returns their events.
@@ -315,6 +334,7 @@ fn progress_of(state: &State, operation: &Operation, change: &Change) -> Progres
         OperationSteps::Drain(node) if state.moves.drain_of(*node).is_none() => {
             failed(ErrorCode::Cancelled, "another request has ended it")
         }
+        OperationSteps::VmImport(import) => progress_of_import(state, import),
         // Its node ends it.
         OperationSteps::Download(_) => Progress::Running,
         // The leader ends these two.
@@ -355,7 +375,8 @@ fn progress_of_move(state: &State, operation: &Operation, change: &Change) -> Pr
     }
 }
 
-/// Moves a record to its history. Returns the events of a guest that the operation starts again.
+/// Moves a record to its history. Returns the events of a guest that the operation starts again, and of the images
+/// that it removes.
 pub(super) fn end_operation(
     state: &mut State,
     id: OperationId,
@@ -369,7 +390,10 @@ pub(super) fn end_operation(
         rebalance.remaining.clear();
     }
     operation.end = Some(OperationEnd { at, failure });
-    let events = restart_after_restore(state, &operation);
+    let mut events = restart_after_restore(state, &operation);
+    if let OperationSteps::VmImport(import) = &mut operation.task {
+        events.extend(remove_images(state, import));
+    }
     continue_rebalancing_after(state, &operation, at);
 
     let per_vm = ENDED_OPERATIONS_MAX / state.vms.len().max(1);

@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
+use super::vm_import::{VmImport, VmImportStep};
 use crate::cluster::{Actor, Architecture};
 use crate::copies::Recovery;
 use crate::migration::Migration;
@@ -85,6 +86,9 @@ pub enum OperationSteps {
     Detach(Detach),
     /// The download of an image.
     Download(ImageDownload),
+    /// The import of a VM from another hypervisor.
+    #[doc(hidden)]
+    VmImport(VmImport),
 }
 
 /// State of the download of an image.
@@ -281,6 +285,9 @@ pub enum OperationChange {
     /// Begins to bring a VM back from one of its copies.
     #[doc(hidden)]
     Recover(Box<Recovery>),
+    /// Begins the import of a VM, or takes its next step.
+    #[doc(hidden)]
+    ImportVm(Box<VmImportStep>),
 }
 
 impl OperationChange {
@@ -294,6 +301,7 @@ impl OperationChange {
             | Self::Download(_)
             | Self::TakeOver(_)
             | Self::Recover(_)
+            | Self::ImportVm(_)
             | Self::Cancel => true,
             Self::Assign(_) | Self::Move(..) | Self::Expire | Self::End(_) => false,
         }
@@ -370,6 +378,8 @@ impl Operation {
         const FORCED_DETACH_MS: u64 = 10 * 60 * 1000;
         /// Time for a download: a day.
         const DOWNLOAD_MS: u64 = 24 * 60 * 60 * 1000;
+        /// Time in which a client has to upload the disks of a VM. Terabytes can take days.
+        const VM_IMPORT_MS: u64 = 7 * DOWNLOAD_MS;
 
         match &self.task {
             OperationSteps::Restore(it) if it.step != RestoreStep::Restoring => Some(it.deadline),
@@ -377,6 +387,9 @@ impl Operation {
                 Some(self.begun_at.plus_ms(FORCED_DETACH_MS))
             }
             OperationSteps::Download(_) => Some(self.begun_at.plus_ms(DOWNLOAD_MS)),
+            OperationSteps::VmImport(import) if !import.is_created => {
+                Some(self.begun_at.plus_ms(VM_IMPORT_MS))
+            }
             _ => None,
         }
     }
@@ -389,6 +402,9 @@ impl Operation {
     pub fn project(&self) -> Option<&str> {
         let project = match (&self.vm, &self.task, self.restore_step()) {
             (Some(vm), ..) => return Some(vm.name.project()),
+            (_, OperationSteps::VmImport(import), _) if !import.shares_images => {
+                return Some(import.vm.project());
+            }
             (_, OperationSteps::Download(download), _) => download.project.as_ref(),
             (_, _, Some(RestoreStep::Importing(_, request))) => request.project.as_ref(),
             _ => None,

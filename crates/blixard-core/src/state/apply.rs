@@ -40,6 +40,7 @@ impl State {
         if let Some(entry) = entry {
             history::keep_entry(self, entry, &outcome);
         }
+        operation::keep_added_image(self, &command.change, &outcome);
         if outcome.is_ok() {
             events.extend(operation::update_operations(self, command, begun));
             history::record_events(self, command, &events);

@@ -3,7 +3,7 @@
 use super::record::TeamChange;
 use crate::cluster::ClientRole;
 use crate::migration::MigrationChange;
-use crate::operation::{Operation, OperationChange};
+use crate::operation::{Operation, OperationChange, VmImportStep};
 use crate::trash::TrashChange;
 use crate::{Change, DiskId, EndpointId, ProjectName, Rejection, State, UnixMs, VmId};
 
@@ -119,6 +119,15 @@ fn reach_of(state: &State, change: &Change) -> Reach {
         Change::Operation(_, OperationChange::Download(download)) => {
             Reach::or_cluster(download.project.as_ref().map(ProjectName::as_str))
         }
+        Change::Operation(id, OperationChange::ImportVm(step)) => match &**step {
+            VmImportStep::Begin {
+                shares_images: true,
+                ..
+            } => Reach::Cluster,
+            VmImportStep::Begin { vm, .. } => Reach::of(Some(vm.project())),
+            VmImportStep::CreateVm { vm, .. } if !vm.files.is_empty() => Reach::Cluster,
+            _ => Reach::or_cluster(state.operations.get(*id).and_then(Operation::project)),
+        },
         Change::Operation(id, OperationChange::Cancel) => {
             Reach::or_cluster(state.operations.get(*id).and_then(Operation::project))
         }

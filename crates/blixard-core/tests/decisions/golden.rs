@@ -361,6 +361,7 @@ pub(crate) fn changes() -> Vec<(&'static str, Change)> {
         crate::copies::recover(id, member),
     ];
     all.into_iter()
+        .chain(crate::vm_imports::examples())
         .map(|change| (file_of(&change), change))
         .collect()
 }
@@ -443,6 +444,11 @@ fn file_of(change: &Change) -> &'static str {
         Change::RecordAccess { .. } => "record_access",
         Change::SetSubnet(_) => "set_subnet",
         Change::Operation(_, blixard_core::OperationChange::Recover(_)) => "recover_vm",
+        Change::Operation(_, blixard_core::OperationChange::ImportVm(step)) => match **step {
+            blixard_core::VmImportStep::Begin { .. } => "begin_vm_import",
+            blixard_core::VmImportStep::AddDisk { .. } => "add_imported_disk",
+            _ => "create_imported_vm",
+        },
         Change::Operation(..) => "operation",
         Change::LabelNode(..) => "label_node",
         Change::AddImageFor { .. } => "add_image_for",

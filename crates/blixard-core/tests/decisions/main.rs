@@ -55,3 +55,4 @@ mod storage;
 mod teams;
 mod trash;
 mod vm_changes;
+mod vm_imports;

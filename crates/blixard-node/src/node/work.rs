@@ -1,4 +1,4 @@
-//! Gives each task of the runner to the part of the node that carries it out.
+//! Gives each step of the runner to the part of the node that carries it out.
 
 use std::io;
 use std::panic::AssertUnwindSafe;
@@ -12,15 +12,15 @@ use crate::api::handlers::image::download;
 use crate::api::handlers::operation::import;
 use crate::api::state::Server;
 
-/// Runs the tasks that the state gives to this node. Never returns.
+/// Runs the steps that the state gives to this node. Never returns.
 pub(super) async fn run(runner: Runner, storage: Storage, server: Server) {
     storage.recover().await;
     runner.catch_up().await;
     download::remove_ended(&server);
 
     let worker = storage.clone();
-    let start = move |task, failures| -> Attempt {
-        let attempt = attempt(worker.clone(), server.clone(), task, failures);
+    let start = move |step, failures| -> Attempt {
+        let attempt = attempt(worker.clone(), server.clone(), step, failures);
         // Each attempt starts from the state and the files, so one that has panicked can be repeated.
         let caught = AssertUnwindSafe(attempt).catch_unwind();
         let panicked = |_| Err(io::Error::other("the task has panicked"));
@@ -34,14 +34,14 @@ pub(super) async fn run(runner: Runner, storage: Storage, server: Server) {
 async fn attempt(
     storage: Storage,
     server: Server,
-    task: NodeStep,
+    step: NodeStep,
     failures: u32,
 ) -> io::Result<Repeat> {
-    // Each kind has a future of its own size. Most tasks only wait, and must not take the memory of the largest.
-    match task {
+    // Each kind has a future of its own size. Most steps only wait, and must not take the memory of the largest.
+    match step {
         NodeStep::Job(vm, id) => storage.attempt_job(vm, id, failures).boxed().await,
         NodeStep::Schedules => storage.begin_due_job().boxed().await,
-        NodeStep::Disk(duty) => storage.attempt_duty(duty, failures).boxed().await,
+        NodeStep::Disk(step) => storage.attempt_duty(step, failures).boxed().await,
         NodeStep::Moves(vm) => storage.follow_move(vm).boxed().await,
         NodeStep::Attachments(vm) => storage.attachments.update(vm).boxed().await,
         NodeStep::Relocate(disk) => storage.pools.relocate(disk).boxed().await,

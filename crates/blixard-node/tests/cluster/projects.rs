@@ -61,6 +61,8 @@ const OPEN: &[&str] = &[
     "POST /v1/operations",
     "GET /v1/operations/{operation}",
     "POST /v1/operations/{operation}/cancel",
+    "POST /v1/vm-imports",
+    "POST /v1/vm-imports/{operation}/vm",
     "GET /v1/trash",
     "POST /v1/trash/restore",
     "POST /v1/trash/empty",

@@ -179,6 +179,8 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
     ("POST", "/v1/operations", Operator),
     ("GET", "/v1/operations/{operation}", Viewer),
     ("POST", "/v1/operations/{operation}/cancel", Operator),
+    ("POST", "/v1/vm-imports", Operator),
+    ("POST", "/v1/vm-imports/{operation}/vm", Operator),
     ("GET", "/v1/trash", Viewer),
     ("POST", "/v1/trash/restore", Operator),
     ("POST", "/v1/trash/empty", Operator),

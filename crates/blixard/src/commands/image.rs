@@ -2,12 +2,11 @@
 
 mod cache;
 pub(super) mod dashboard;
-mod download;
 mod explain;
 mod import;
+mod importer;
 mod library;
 mod pinned;
-mod pull;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -27,9 +26,8 @@ use crate::support::output::{self, Output, OutputOrFile, Table};
 use crate::support::progress::ByteBar;
 use crate::support::replacement;
 use crate::support::values;
-pub(super) use import::{
-    Purpose, check_source, import_entry, import_file, import_source, name_after, upload,
-};
+pub(super) use blixard_client::import::{Purpose, check_source, name_after};
+pub(super) use importer::{import_entry, import_file, import_source, importer};
 pub(super) use library::library;
 pub(super) use pinned::ImageArgument;
 

@@ -50,5 +50,6 @@ mod shell;
 mod teams;
 mod test_node;
 mod top;
+mod vm_imports;
 mod vms;
 mod web_server;

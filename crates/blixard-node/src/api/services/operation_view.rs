@@ -108,6 +108,10 @@ fn describe(state: &State, operation: &Operation) -> (OperationKind, String) {
                 download.image, download.source
             ),
         ),
+        OperationSteps::VmImport(import) => (
+            OperationKind::VmImport,
+            format!("import of VM {}", import.vm),
+        ),
         OperationSteps::Drain(node) => (OperationKind::Drain, format!("drain of node {node}")),
         OperationSteps::Rebalance(rebalance) => {
             let noun = if rebalance.total == 1 {
@@ -204,6 +208,8 @@ fn step_of(operation: &Operation) -> String {
         },
         OperationSteps::Migration(_) => "moving",
         OperationSteps::Download(_) => "downloading",
+        OperationSteps::VmImport(import) if import.is_created => "filling the volumes",
+        OperationSteps::VmImport(_) => "waiting for the disks from its client",
         OperationSteps::Drain(_) => "emptying the node",
         OperationSteps::Rebalance(rebalance) => {
             let begun = rebalance.total.saturating_sub(rebalance.remaining.len());

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use blixard_api::BeginDownload;
-use blixard_containers::Pull;
-use blixard_core::{Architecture, OperationId, Subnet};
+use blixard_client::import::Fetcher;
+use blixard_core::{OperationId, Subnet};
 use blixard_images::{Address, Downloader, Event};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Semaphore, SemaphorePermit};
@@ -52,7 +52,7 @@ impl Downloads {
         self.turns.acquire().await.ok()
     }
 
-    pub(crate) fn folder(&self, id: OperationId) -> PathBuf {
+    fn folder(&self, id: OperationId) -> PathBuf {
         self.root.join(id.to_string())
     }
 
@@ -71,19 +71,12 @@ impl Downloads {
             .only_from(is_allowed)
     }
 
-    /// Returns the settings for a pull from a registry.
-    pub(crate) fn pull(
-        &self,
-        downloader: Downloader,
-        architecture: Architecture,
-        is_data: bool,
-    ) -> Pull {
-        Pull {
+    pub(crate) fn fetcher(&self, id: OperationId, downloader: Downloader) -> Fetcher {
+        Fetcher {
             downloader,
-            scratch: self.root.clone(),
+            scratch: self.folder(id),
             debian_mirror: self.debian_mirror.clone(),
-            architecture,
-            is_data,
+            serves_others: true,
         }
     }
 

@@ -2,27 +2,27 @@
 //! user's own list, and for `blixard ui` the servers that only its host reaches.
 
 use std::fs::File;
-use std::io::Seek;
-use std::path::Path;
 
-use anyhow::{Context, anyhow, ensure};
-use blixard_disks::{InspectError, unpack_disk};
-use blixard_images::{Downloader, Event, FREE_BYTES_MIN};
+use anyhow::{Context, anyhow, bail, ensure};
+use blixard_client::import::{Fetcher, Origin, Progress};
+use blixard_containers::Content;
+use blixard_images::{Downloader, FREE_BYTES_MIN, Library};
 use blixard_ui::{ImageOrigin, ImageTools, ImportProgress};
+use bytes::Bytes;
+use futures::stream::BoxStream;
 use futures::{FutureExt, TryStreamExt};
 use tokio::io::AsyncWriteExt;
 
-use super::library::library_with;
+use super::library::own_list;
 use crate::failure::next_step_of;
-use crate::support::files;
 
 /// Returns the tools for the dashboard of a user.
 pub(in crate::commands) fn tools_of_user() -> ImageTools {
     ImageTools::new(
         || catalog().boxed(),
         |origin, progress| {
-            let downloader = reporting_to(progress.clone());
-            prepare(origin, downloader, progress).boxed()
+            let downloader = reporting_to(progress);
+            prepare(origin, downloader).boxed()
         },
     )
 }
@@ -34,8 +34,8 @@ pub(in crate::commands) fn tools_of_node() -> ImageTools {
         || catalog().boxed(),
         |origin, progress| {
             let is_allowed = |address| blixard_router::guest_may_reach(address, None);
-            let downloader = reporting_to(progress.clone()).only_from(is_allowed);
-            prepare(origin, downloader, progress).boxed()
+            let downloader = reporting_to(progress).only_from(is_allowed);
+            prepare(origin, downloader).boxed()
         },
     )
 }
@@ -45,90 +45,73 @@ async fn catalog() -> anyhow::Result<serde_json::Value> {
 }
 
 fn reporting_to(progress: ImportProgress) -> Downloader {
-    Downloader::new(move |event| match event {
-        Event::Receiving {
-            name,
+    Downloader::new(move |event| match Progress::of(event) {
+        Some(Progress::Step {
+            text,
             bytes_done,
             bytes_total,
             ..
-        } => {
-            progress.set(&format!("downloading {name}"), bytes_done, bytes_total);
+        }) => progress.set(&text, bytes_done, bytes_total),
+        Some(Progress::Note(text)) => {
+            tracing::info!(text, "a download for the dashboard has a note")
         }
-        Event::Verifying(name) => progress.set(&format!("verifying {name}"), 0, None),
-        Event::Converting(step) => progress.set(step, 0, None),
-        Event::Note(text) => tracing::info!(text, "a download for the dashboard has a note"),
-        Event::Idle => {}
+        _ => {}
     })
 }
 
-async fn prepare(
-    origin: ImageOrigin,
-    downloader: Downloader,
-    progress: ImportProgress,
-) -> anyhow::Result<File> {
-    disk_of(origin, downloader, progress)
-        .await
-        .map_err(with_next_step)
-}
-
-fn with_next_step(error: anyhow::Error) -> anyhow::Error {
-    next_step_of(&error)
-        .map(|step| anyhow!("{error:#}; {step}"))
-        .unwrap_or(error)
-}
-
-async fn disk_of(
-    origin: ImageOrigin,
-    downloader: Downloader,
-    progress: ImportProgress,
-) -> anyhow::Result<File> {
-    match origin {
-        ImageOrigin::Upload(mut content) => {
-            let folder = files::scratch_folder();
-            let file = tempfile::NamedTempFile::new_in(&folder)
-                .with_context(|| format!("write in {}", folder.display()))?;
-            let mut output = tokio::fs::File::from_std(file.reopen()?);
-            while let Some(bytes) = content.try_next().await.context("receive the file")? {
-                let space = rustix::fs::fstatvfs(file.as_file())?;
-                let has_space = space.f_bavail.saturating_mul(space.f_frsize) >= FREE_BYTES_MIN;
-                ensure!(
-                    has_space,
-                    "{} is almost full; set TMPDIR to another folder",
-                    folder.display()
-                );
-                output.write_all(&bytes).await?;
-            }
-            output.flush().await?;
-            drop(content);
-            unpacked(file.path(), progress).await
-        }
+/// Returns the qcow2 or raw disk of an origin.
+async fn prepare(origin: ImageOrigin, downloader: Downloader) -> anyhow::Result<File> {
+    let mut fetcher = Fetcher::of_user(downloader);
+    fetcher.serves_others = true;
+    let disk = match origin {
+        ImageOrigin::Upload(content) => receive(&fetcher, content).await,
         ImageOrigin::Download { source, checksum } => {
-            // A user of the dashboard cannot name a file of its host.
-            let remote = library_with(downloader.clone())
-                .locate(&source, checksum.as_deref(), Default::default())
-                .await?;
-            let download = blixard_images::fetch(&downloader, &remote).await?;
-            let disk = unpacked(download.path(), progress).await;
-            download.remove();
-            disk
+            download(&fetcher, &source, checksum.as_deref()).await
         }
-    }
+    };
+
+    // The dashboard shows only a message, so that gets the advice too.
+    disk.map_err(|error| match next_step_of(&error) {
+        Some(next_step) => anyhow!("{error:#}; {next_step}"),
+        None => error,
+    })
 }
 
-async fn unpacked(path: &Path, progress: ImportProgress) -> anyhow::Result<File> {
-    let file = File::open(path)?;
-    let path = path.to_owned();
-    let unpack = move || {
-        unpack_disk(&path, &files::scratch_folder(), &|step, bytes| {
-            progress.set(step, bytes, None)
-        })
+async fn receive(
+    fetcher: &Fetcher,
+    mut content: BoxStream<'static, std::io::Result<Bytes>>,
+) -> anyhow::Result<File> {
+    let folder = fetcher.scratch.display();
+    let file = tempfile::NamedTempFile::new_in(&fetcher.scratch)
+        .with_context(|| format!("write in {folder}"))?;
+    let mut output = tokio::fs::File::from_std(file.reopen()?);
+    while let Some(bytes) = content.try_next().await.context("receive the file")? {
+        let space = rustix::fs::fstatvfs(file.as_file())?;
+        let has_space = space.f_bavail.saturating_mul(space.f_frsize) >= FREE_BYTES_MIN;
+        ensure!(
+            has_space,
+            "{folder} is almost full; set TMPDIR to another folder"
+        );
+        output.write_all(&bytes).await?;
+    }
+    output.flush().await?;
+
+    // The browser gets its answer when the stream is dropped, and need not wait for the conversion.
+    drop(content);
+    fetcher
+        .unpack(file.reopen()?, Some(file.path()), "the file")
+        .await
+}
+
+async fn download(fetcher: &Fetcher, source: &str, checksum: Option<&str>) -> anyhow::Result<File> {
+    // A user of the dashboard cannot name a file of its host.
+    let library = Library::new(fetcher.downloader.clone(), own_list());
+    let remote = library.locate(source, checksum, Default::default()).await?;
+
+    let fetched = fetcher.fetch(&Origin::Server(remote), true).await?;
+    fetched.cached.remove();
+    let Content::Disk(disk) = fetched.content else {
+        bail!("the download is no disk");
     };
-    let mut disk = match tokio::task::spawn_blocking(unpack).await? {
-        Err(InspectError::Refused { reason, .. }) => {
-            return Err(anyhow!("the file cannot be used: {reason}"));
-        }
-        unpacked => unpacked?.unwrap_or(file),
-    };
-    disk.rewind()?;
     Ok(disk)
 }

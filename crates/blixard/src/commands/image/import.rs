@@ -3,23 +3,24 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
-use blixard_api::{
-    AddImage, BlobView, Client, ClientError, ComparedView, FaultKind, ImageSource, ImageView,
+use blixard_api::{Client, ClientError, ComparedView, FaultKind, ImageSource, ImageView};
+use blixard_client::import::{
+    Importer, Purpose, Upload, locate, name_after, name_of_file, reference_of, usual_architecture,
 };
 use blixard_core::{Architecture, BlobHash, ImageName, Manifest, VmName};
+use blixard_images::is_url;
 use blixard_images::registry::Reference;
-use blixard_images::{Download, Entry, FILE_ENDINGS, Remote, is_url, without_secrets};
 use clap::Args;
 use serde::Serialize;
 
 use super::super::disk_export;
-use super::download::{self, Host};
-use super::{download_part, kind_text, library, name_of, pull};
+use super::importer::{importer, open, open_disk, with_exit_code};
+use super::{download_part, kind_text, library, name_of};
 use crate::failure::{Exit, Failure};
 use crate::support::connect::NodeAddress;
-use crate::support::files::{self, Source};
+use crate::support::files;
 use crate::support::output::{self, Output};
-use crate::support::progress::{ByteBar, StatusLine};
+use crate::support::progress::StatusLine;
 
 /// Arguments of `blixard image import`.
 #[derive(Debug, Args)]
@@ -82,39 +83,6 @@ pub(in crate::commands) struct Import {
     output: Output,
 }
 
-/// What an image is imported for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::commands) enum Purpose {
-    /// A disk whose boot loader shows its architecture.
-    Boot,
-    BootOn(Architecture),
-    /// Content of a volume or a CD drive.
-    Data,
-}
-
-impl Purpose {
-    /// Adds an image whose files are uploaded.
-    pub(in crate::commands) async fn add(
-        self,
-        client: &Client,
-        request: &AddImage,
-    ) -> Result<ImageView, ClientError> {
-        match self {
-            Self::Boot => client.add_image(request).await,
-            Self::BootOn(architecture) => client.add_image_for(request, architecture).await,
-            Self::Data => client.add_data_image(request).await,
-        }
-    }
-
-    /// Adds the architecture of a disk that boots, if one is known.
-    fn on(self, architecture: Option<Architecture>) -> Self {
-        match (self, architecture) {
-            (Self::Boot, Some(architecture)) => Self::BootOn(architecture),
-            _ => self,
-        }
-    }
-}
-
 impl Import {
     fn purpose(&self) -> Purpose {
         if self.data {
@@ -124,8 +92,18 @@ impl Import {
         }
     }
 
-    fn host(&self) -> Host {
-        if self.here { Host::Own } else { Host::Node }
+    /// Runs an import, and prints its image. An import takes minutes, so a wrong base is reported before.
+    async fn run_with(
+        &self,
+        client: &Client,
+        import: impl AsyncFnOnce(&Importer) -> anyhow::Result<ImageView>,
+    ) -> anyhow::Result<()> {
+        if let Some(base) = &self.base {
+            ensure_comparable(&client.image(base).await?)?;
+        }
+        let importer = importer(client).download_here(self.here);
+        let image = import(&importer).await.map_err(with_exit_code)?;
+        show(client, image, self).await
     }
 }
 
@@ -138,7 +116,7 @@ struct Imported {
     compared: Option<ComparedView>,
 }
 
-pub(super) async fn run(node: NodeAddress, mut import: Import) -> anyhow::Result<()> {
+pub(super) async fn run(node: NodeAddress, import: Import) -> anyhow::Result<()> {
     if let Some(vm) = import.from_vm.clone() {
         return disk_export::until_interrupted(from_vm(&node, &vm, import)).await;
     }
@@ -166,11 +144,13 @@ pub(super) async fn run(node: NodeAddress, mut import: Import) -> anyhow::Result
     let remote = match &import.disk {
         // A folder, such as `debian` in the source of a package, does not hide a name of the library.
         Some(path) if !files::is_stdio(path) && (!path.exists() || path.is_dir()) => {
-            let architecture = async || match import.architecture {
-                Some(chosen) => Ok(chosen),
-                None => node.ask(usual_architecture).await,
+            let architecture = async {
+                match import.architecture {
+                    Some(chosen) => Ok(chosen),
+                    None => node.ask(usual_architecture).await,
+                }
             };
-            locate(&given, architecture).await?
+            locate(&library(), &given, architecture).await?
         }
         _ => None,
     };
@@ -187,48 +167,20 @@ pub(super) async fn run(node: NodeAddress, mut import: Import) -> anyhow::Result
                 "--checksum is for downloads, and the disk is no URL"
             ));
         }
-        return add(&node, name, &import, None).await;
+        return from_files(&node, &name, &import).await;
     };
     let remote = remote.with_checksum(import.checksum.as_deref())?;
-    import.architecture = import.architecture.or(remote.architecture);
-    let host = import.host();
-
-    let on_node = async |client: &Client| {
-        // A download takes minutes, so a cluster that cannot be reached and a wrong base are reported before.
+    node.ask(async |client| {
+        // A download takes minutes, so a cluster that cannot be reached is reported before.
         client.cluster_without_digest(true).await?;
-        if let Some(base) = &import.base {
-            ensure_comparable(&client.image(base).await?)?;
-        }
-        let is_imported = download::on_node(client, &name, &remote, import.purpose(), host).await?;
-        if is_imported {
-            show(client, client.image(&name).await?, &import).await?;
-        }
-        Ok(is_imported)
-    };
-    if node.ask(on_node).await? {
-        return Ok(());
-    }
-    download::here(&remote, async |download| {
-        add(&node, name, &import, Some(download)).await
+        let download = async |importer: &Importer| {
+            importer
+                .import_remote(&name, remote, import.purpose())
+                .await
+        };
+        import.run_with(client, download).await
     })
     .await
-}
-
-/// Returns the reference that a source is, unless it is meant as a URL, or as a path that starts in `folder`.
-fn reference_of(
-    source: &str,
-    checksum: Option<&str>,
-    folder: &Path,
-) -> anyhow::Result<Option<Reference>> {
-    let first = source.split('/').next().unwrap_or_default();
-    if !Reference::is_meant(source) || folder.join(first).exists() {
-        return Ok(None);
-    }
-    if checksum.is_some() {
-        let failure = Failure::usage("a checksum is for downloads, and the image is in a registry");
-        bail!(failure.next_step("write its digest after its name, as NAME@sha256:DIGEST"));
-    }
-    Ok(Some(source.parse()?))
 }
 
 async fn from_registry(
@@ -240,39 +192,21 @@ async fn from_registry(
         Some(name) => name.clone(),
         None => name_of_file(&reference.short_name())?,
     };
-    node.ask(async |client| {
-        if let Some(base) = &import.base {
-            ensure_comparable(&client.image(base).await?)?;
-        }
-        let image =
-            import_reference(client, &name, reference, import.purpose(), import.host()).await?;
-        show(client, image, import).await
-    })
-    .await
-}
-
-async fn import_reference(
-    client: &Client,
-    name: &ImageName,
-    reference: &Reference,
-    purpose: Purpose,
-    host: Host,
-) -> anyhow::Result<ImageView> {
-    // A pull takes minutes, so a cluster that cannot be reached is reported before.
-    let usual = usual_architecture(client).await?;
-    let architecture = match purpose {
-        Purpose::BootOn(chosen) => chosen,
-        Purpose::Boot | Purpose::Data => usual,
+    let pull = async |importer: &Importer| {
+        importer
+            .import_reference(&name, reference, import.purpose())
+            .await
     };
-    pull::import(client, name, reference, architecture, purpose, host).await
+    node.ask(async |client| import.run_with(client, pull).await)
+        .await
 }
 
 /// Exports a VM to temporary files, and imports those.
 async fn from_vm(node: &NodeAddress, vm: &VmName, mut import: Import) -> anyhow::Result<()> {
-    let name = import
-        .name
-        .clone()
-        .map_or_else(|| vm.as_str().parse(), Ok)?;
+    let name = match &import.name {
+        Some(name) => name.clone(),
+        None => vm.as_str().parse()?,
+    };
     let scratch = files::scratch_folder();
     let folder = tempfile::tempdir_in(&scratch)
         .with_context(|| format!("create a folder in {}", scratch.display()))?;
@@ -326,112 +260,82 @@ async fn from_vm(node: &NodeAddress, vm: &VmName, mut import: Import) -> anyhow:
         Ok(())
     })
     .await?;
-    add(node, name, &import, None).await
+    from_files(node, &name, &import).await
 }
 
-/// Returns the architecture for which a cluster wants the images of the library.
-pub(super) async fn usual_architecture(client: &Client) -> anyhow::Result<Architecture> {
-    let cluster = client.cluster_without_digest(true).await?;
-    Ok(cluster.architecture.parse().unwrap_or_default())
+/// Open files of an image.
+enum Files {
+    Disk(Upload),
+    Kernel {
+        kernel: Upload,
+        initrd: Option<Upload>,
+        root: Option<Upload>,
+        cmdline: String,
+    },
 }
 
-/// Returns the download for a URL or for a name of the library, and none for the path of a file.
-async fn locate(
-    source: &str,
-    architecture: impl AsyncFnOnce() -> anyhow::Result<Architecture>,
-) -> anyhow::Result<Option<Remote>> {
-    if source.contains("://") {
-        return Ok(Some(Remote::at(source)?));
-    }
-
-    if let Ok(name) = source.parse()
-        && let Some(entry) = library().find(&name).await?
-    {
-        let entry = entry.for_architecture(&name, architecture().await?);
-        return library().remote(&name, &entry).await.map(Some);
-    }
-    if let Err(error) = std::fs::metadata(source) {
-        let next_step = "a URL begins with https://; `blixard image search` lists the names that can be downloaded";
-        bail!(
-            Failure::new(
-                Exit::Failure,
-                format!("open {}: {error}", without_secrets(source))
-            )
-            .next_step(next_step)
-        );
-    }
-    Ok(None)
-}
-
-/// Uploads the files, adds the image, and prints it. A download takes the place of the disk.
-async fn add(
-    node: &NodeAddress,
-    name: ImageName,
-    import: &Import,
-    download: Option<&Download>,
-) -> anyhow::Result<()> {
-    let Import {
-        disk,
-        kernel,
-        initrd,
-        root,
-        cmdline,
-        base,
-        ..
-    } = import;
-
-    // Opens all files before the first upload, so that a mistyped name is found early.
-    let open = async |path: &Option<PathBuf>| match path {
-        Some(path) => Source::open(path).await.map(Some),
-        None => Ok(None),
-    };
-    let open_disk = async |path: &Option<PathBuf>| match path {
-        Some(path) => Source::open_disk(path, None).await.map(Some),
-        None => Ok(None),
-    };
-    let kernel = open(kernel).await?;
-    let initrd = open(initrd).await?;
-    let disk = match download {
-        Some(download) => Some(Source::open_disk(download.path(), Some(download.name())).await?),
-        None => open_disk(disk).await?,
-    };
-    let root = open_disk(root).await?;
-
-    node.ask(async |client| {
-        if let Some(base) = base {
-            ensure_comparable(&client.image(base).await?)?;
+impl Files {
+    async fn open(import: &Import) -> anyhow::Result<Self> {
+        if let Some(disk) = &import.disk {
+            return Ok(Self::Disk(open_disk(disk).await?));
         }
-        let send = async |source: Option<Source>| -> anyhow::Result<Option<BlobHash>> {
-            match source {
-                Some(source) => Ok(Some(upload(client, source).await?.hash)),
-                None => Ok(None),
-            }
+        let Some(kernel) = &import.kernel else {
+            bail!(Failure::usage("name a disk or a kernel to import"));
         };
-        let source = match (send(disk).await?, send(kernel).await?) {
-            (Some(disk), _) => ImageSource::Disk { disk },
-            (None, Some(kernel)) => {
-                let initrd = send(initrd).await?;
-                let root = send(root).await?;
-                ImageSource::Kernel {
-                    kernel,
-                    initrd,
-                    root,
-                    cmdline: cmdline.clone().unwrap_or_default(),
-                }
-            }
-            (None, None) => bail!(Failure::usage("name a disk or a kernel to import")),
-        };
+        Ok(Self::Kernel {
+            kernel: open(kernel).await?,
+            initrd: match &import.initrd {
+                Some(path) => Some(open(path).await?),
+                None => None,
+            },
+            root: match &import.root {
+                Some(path) => Some(open_disk(path).await?),
+                None => None,
+            },
+            cmdline: import.cmdline.clone().unwrap_or_default(),
+        })
+    }
 
-        let line = StatusLine::start();
-        line.set(&format!("the node is checking image {name}"));
-        let image = import
-            .purpose()
-            .add(client, &AddImage { name, source })
-            .await?;
-        drop(line);
-        show(client, image, import).await
-    })
-    .await
+    async fn upload(self, importer: &Importer) -> anyhow::Result<ImageSource> {
+        Ok(match self {
+            Self::Disk(disk) => ImageSource::Disk {
+                disk: importer.upload(disk).await?,
+            },
+            Self::Kernel {
+                kernel,
+                initrd,
+                root,
+                cmdline,
+            } => ImageSource::Kernel {
+                kernel: importer.upload(kernel).await?,
+                initrd: upload_optional(importer, initrd).await?,
+                root: upload_optional(importer, root).await?,
+                cmdline,
+            },
+        })
+    }
+}
+
+async fn upload_optional(
+    importer: &Importer,
+    file: Option<Upload>,
+) -> anyhow::Result<Option<BlobHash>> {
+    match file {
+        Some(file) => importer.upload(file).await.map(Some),
+        None => Ok(None),
+    }
+}
+
+/// Uploads files of this host, adds the image, and prints it.
+async fn from_files(node: &NodeAddress, name: &ImageName, import: &Import) -> anyhow::Result<()> {
+    // All files are opened before the first upload, so that a mistyped name is found early.
+    let files = Files::open(import).await?;
+    let add = async |importer: &Importer| {
+        let source = files.upload(importer).await?;
+        importer.add(name, source, import.purpose()).await
+    };
+    node.ask(async |client| import.run_with(client, add).await)
+        .await
 }
 
 /// Compares a new image with the others, and prints it.
@@ -463,156 +367,6 @@ async fn show(client: &Client, image: ImageView, import: &Import) -> anyhow::Res
     output.show(&Imported { image, compared }, imported_text, |imported| {
         name_of(&imported.image)
     })
-}
-
-/// Downloads the image of a name of the library, and imports it.
-pub(in crate::commands) async fn import_entry(
-    client: &Client,
-    name: &ImageName,
-    entry: Entry,
-) -> anyhow::Result<Entry> {
-    let entry = entry.for_architecture(name, usual_architecture(client).await?);
-    let remote = library().remote(name, &entry).await?;
-    import_remote(client, name, &remote, Purpose::Boot).await?;
-    Ok(entry)
-}
-
-/// Checks an origin of [`import_source`] without any download. Only a path that leads nowhere shows in this way.
-pub(in crate::commands) fn check_source(
-    source: &str,
-    checksum: Option<&str>,
-    folder: &Path,
-) -> anyhow::Result<()> {
-    let file = folder.join(source);
-    if file.is_file() && checksum.is_some() {
-        bail!(Failure::usage(
-            "a checksum is for downloads, and the disk is no URL"
-        ));
-    }
-    let is_reference = reference_of(source, checksum, folder)?.is_some();
-    // The names of the library are those of images, and have no slash.
-    let is_path = !is_reference && !source.contains("://") && source.parse::<ImageName>().is_err();
-    if is_path {
-        std::fs::File::open(&file).with_context(|| format!("open {}", file.display()))?;
-    }
-    Ok(())
-}
-
-/// Imports a disk from a URL, a registry, a name of the library, or a path that starts in `folder`.
-pub(in crate::commands) async fn import_source(
-    client: &Client,
-    name: &ImageName,
-    source: &str,
-    checksum: Option<&str>,
-    folder: &Path,
-    purpose: Purpose,
-) -> anyhow::Result<()> {
-    if let Some(reference) = reference_of(source, checksum, folder)? {
-        return import_reference(client, name, &reference, purpose, Host::Node)
-            .await
-            .map(drop);
-    }
-    let file = folder.join(source);
-    let remote = if file.is_file() {
-        None
-    } else {
-        locate(source, async || usual_architecture(client).await).await?
-    };
-    match (remote, checksum) {
-        (None, None) => import_file(client, name, &file, purpose).await,
-        (None, Some(_)) => bail!(Failure::usage(
-            "a checksum is for downloads, and the disk is no URL"
-        )),
-        (Some(remote), checksum) => {
-            import_remote(client, name, &remote.with_checksum(checksum)?, purpose).await
-        }
-    }
-}
-
-async fn import_remote(
-    client: &Client,
-    name: &ImageName,
-    remote: &Remote,
-    purpose: Purpose,
-) -> anyhow::Result<()> {
-    let purpose = purpose.on(remote.architecture);
-    if download::on_node(client, name, remote, purpose, Host::Node).await? {
-        return Ok(());
-    }
-    let import = async |download: &Download| {
-        add_disk(
-            client,
-            name,
-            Source::open_disk(download.path(), Some(download.name())).await?,
-            purpose,
-        )
-        .await
-    };
-    download::here(remote, import).await
-}
-
-/// Imports a disk. The same content under the same name is no error.
-pub(in crate::commands) async fn import_file(
-    client: &Client,
-    name: &ImageName,
-    file: &Path,
-    purpose: Purpose,
-) -> anyhow::Result<()> {
-    add_disk(client, name, Source::open_disk(file, None).await?, purpose).await
-}
-
-async fn add_disk(
-    client: &Client,
-    name: &ImageName,
-    source: Source,
-    purpose: Purpose,
-) -> anyhow::Result<()> {
-    let disk = upload(client, source).await?.hash;
-    purpose
-        .add(
-            client,
-            &AddImage {
-                name: name.clone(),
-                source: ImageSource::Disk { disk },
-            },
-        )
-        .await?;
-    Ok(())
-}
-
-/// Returns the name for an image from this path.
-pub(in crate::commands) fn name_after(path: &str) -> anyhow::Result<ImageName> {
-    // wget keeps the query of a URL in the name of the file.
-    name_of_file(
-        path.split(['?', '#'])
-            .next()
-            .unwrap_or(path)
-            .rsplit('/')
-            .next()
-            .unwrap_or(path),
-    )
-}
-
-/// Returns the name of a file without the endings of formats.
-fn name_of_file(file: &str) -> anyhow::Result<ImageName> {
-    let lower_case = file.to_lowercase();
-    let mut stem = lower_case.as_str();
-    while let Some((rest, _)) = stem
-        .rsplit_once('.')
-        .filter(|(_, ending)| FILE_ENDINGS.split(' ').any(|known| known == *ending))
-    {
-        stem = rest;
-    }
-
-    let name = stem.replace(
-        |c: char| !c.is_ascii_alphanumeric() && !"._-".contains(c),
-        "-",
-    );
-    let unusable = |_| {
-        Failure::usage(format!("{file:?} gives no name for the image"))
-            .next_step("give one with --name")
-    };
-    Ok(name.parse().map_err(unusable)?)
 }
 
 /// Fails if the image has no disk that can be compared with others.
@@ -660,29 +414,4 @@ fn imported_text(imported: &Imported) -> String {
             &format!("of its disk, {known}; {repeated} are duplicates, and {zeros} are zeros\n");
     }
     text
-}
-
-pub(in crate::commands) async fn upload(
-    client: &Client,
-    source: Source,
-) -> anyhow::Result<BlobView> {
-    let name = source.name().to_owned();
-    let failure = source.failure();
-    let bar = ByteBar::start(&name, source.bytes_total());
-    let offered = match source.regular_file() {
-        Some(file) => client
-            .offer_file(file, |bytes| bar.add(bytes))
-            .await
-            .transpose(),
-        None => None,
-    };
-    let sent = match offered {
-        Some(read) => read,
-        None => client.upload(source.into_stream(bar.clone())).await,
-    };
-    bar.remove();
-    match (sent, failure.take()) {
-        (_, Some(error)) => Err(error).with_context(|| format!("read {name}")),
-        (sent, None) => Ok(sent?),
-    }
 }

@@ -1,5 +1,7 @@
 //! The user's library of names, `blixard image search`, and the progress of downloads on this host.
 
+use std::path::PathBuf;
+
 use blixard_images::{Address, Downloader, Event, Found, Library};
 use parking_lot::Mutex;
 
@@ -10,15 +12,14 @@ use crate::support::progress::{ByteBar, StatusLine};
 /// Name of the user's list, beside the file of contexts.
 const FILE_NAME: &str = "images.toml";
 
-/// Returns the library of the user who runs this process.
-pub(super) fn library_with(downloader: Downloader) -> Library {
-    let own_file = ContextFile::locate().map(|file| file.path().with_file_name(FILE_NAME));
-    Library::new(downloader, own_file)
+/// Returns the path of the list of the user who runs this process.
+pub(super) fn own_list() -> Option<PathBuf> {
+    ContextFile::locate().map(|file| file.path().with_file_name(FILE_NAME))
 }
 
-/// Returns that library. It prints its warnings.
+/// Returns the library of that user. It prints its warnings.
 pub(in crate::commands) fn library() -> Library {
-    library_with(downloader())
+    Library::new(downloader(), own_list())
 }
 
 /// Returns the settings for a download on this host, which show its progress on the terminal.
@@ -34,6 +35,15 @@ struct Shown {
 }
 
 impl Shown {
+    fn bar(&mut self, name: &str, bytes_total: Option<u64>) -> &ByteBar {
+        self.bar
+            .get_or_insert_with(|| ByteBar::start(name, bytes_total))
+    }
+
+    fn begin_step(&mut self, text: &str) {
+        self.line.insert(StatusLine::start()).set(text);
+    }
+
     fn show(&mut self, event: Event<'_>) {
         match event {
             Event::Note(text) => output::note(&output::clean(text)),
@@ -42,17 +52,18 @@ impl Shown {
                 bytes_before,
                 bytes_done,
                 bytes_total,
-            } => {
-                let bar = self
-                    .bar
-                    .get_or_insert_with(|| ByteBar::start(name, bytes_total));
-                bar.set(bytes_done, bytes_before);
+            } => self.bar(name, bytes_total).set(bytes_done, bytes_before),
+            Event::Sending {
+                name,
+                bytes_done,
+                bytes_total,
+            } => self.bar(name, bytes_total).set(bytes_done, 0),
+            Event::Verifying(name) => self.begin_step(&format!("verifying {name}")),
+            Event::Converting(step) => self.begin_step(step),
+            Event::Working { step, bytes } => {
+                let line = self.line.get_or_insert_with(StatusLine::start);
+                line.set(&format!("{step}: {}", output::bytes(bytes)));
             }
-            Event::Verifying(name) => self
-                .line
-                .insert(StatusLine::start())
-                .set(&format!("verifying {name}")),
-            Event::Converting(step) => self.line.insert(StatusLine::start()).set(step),
             Event::Idle => {
                 self.line = None;
                 if let Some(bar) = self.bar.take() {
@@ -87,7 +98,7 @@ pub(super) async fn search(word: Option<&str>, output: Output) -> anyhow::Result
             let url = Address::parse(url).ok();
             let host = url
                 .as_ref()
-                .and_then(|it| it.url().host_str())
+                .and_then(|address| address.url().host_str())
                 .unwrap_or_default();
             let [memory, disk] = [memory_mib, disk_mib]
                 .map(|mib| mib.map_or_else(|| "-".to_owned(), output::mebibytes));

@@ -3,15 +3,14 @@
 use std::str::FromStr;
 
 use blixard_api::Client;
+use blixard_client::import::{Purpose, name_after, usual_architecture};
 use blixard_containers::Settings;
 use blixard_core::{Architecture, ImageName, Manifest};
 use blixard_images::container;
 use blixard_images::registry::{self, Reference};
 
-use super::download::Host;
-use super::import::{Purpose, name_after, usual_architecture};
+use super::importer::{importer, with_exit_code};
 use super::library::downloader;
-use super::pull;
 
 /// Characters of a name that come from the reference. The rest is for the digits of its content.
 const STEM_CHARS_MAX: usize = 50;
@@ -89,8 +88,10 @@ impl ImageArgument {
 
         let pinned = reference.pinned_to(&found.digest);
         let purpose = Purpose::BootOn(architecture);
-        let image = pull::import(client, &name, &pinned, architecture, purpose, Host::Node).await?;
-        Ok(image.name)
+        let image = importer(client)
+            .import_reference(&name, &pinned, purpose)
+            .await;
+        Ok(image.map_err(with_exit_code)?.name)
     }
 }
 

@@ -1,31 +1,26 @@
 //! `blixard vm import`: creates a VM with the disks and the hardware of another hypervisor's VM.
 
-use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
-use anyhow::{Context, bail};
-use blixard_api::{AddImage, Client, ImageSource, PutDefinition, VmView, VolumeState};
-use blixard_core::{ImageName, Manifest, Mebibytes, VmDefinition, VmName, VolumeName};
+use anyhow::bail;
+use blixard_api::{Client, PutDefinition, VmView};
+use blixard_client::import::{Upload, VmDisk};
+use blixard_core::{Mebibytes, VmDefinition, VmName, VolumeName};
 use blixard_disks::{ForeignDisk, ForeignFiles, ForeignVm, InspectError};
 use clap::Args;
 use parking_lot::Mutex;
 use serde::Serialize;
 
-use super::super::image::{self, Purpose};
-use super::super::volume;
+use super::super::image;
 use super::create::{self, Settings};
-use super::wait::{Goal, Limit, Wait};
+use super::wait::{Goal, Wait};
 use super::{Waiting, text};
 use crate::failure::{Exit, Failure};
 use crate::support::connect::NodeAddress;
-use crate::support::files::{self, Source};
+use crate::support::files;
 use crate::support::output::{self, Output, Table};
 use crate::support::progress::StatusLine;
-
-/// Interval at which the state of a new volume is checked.
-const POLL: Duration = Duration::from_millis(200);
 
 /// Arguments of `blixard vm import`.
 #[derive(Debug, Args)]
@@ -135,10 +130,10 @@ impl Import {
             mut not_kept,
             ..
         } = foreign;
-        let name = self
-            .name
-            .clone()
-            .map_or_else(|| name_for(foreign.name.as_deref(), &self.file), Ok)?;
+        let name = match &self.name {
+            Some(name) => name.clone(),
+            None => name_for(foreign.name.as_deref(), &self.file)?,
+        };
         let mut definition = blixard_core::VmDefinition::new(name.clone(), name.as_str().parse()?);
         definition.vcpus = vcpus.unwrap_or(definition.vcpus);
         definition.memory = memory_mib.map_or(definition.memory, Mebibytes);
@@ -164,10 +159,9 @@ impl Import {
         let mut request = self.settings.vm(definition)?;
         request.start = self.start;
         let own_cards = &mut request.definition.network_cards;
-        own_cards
-            .iter_mut()
-            .zip(&cards)
-            .for_each(|(own, foreign)| own.mac = own.mac.or(foreign.mac));
+        for (own, foreign) in own_cards.iter_mut().zip(&cards) {
+            own.mac = own.mac.or(foreign.mac);
+        }
         for (number, card) in (1..).zip(&cards).skip(own_cards.len()) {
             let mac = card.mac.map(|mac| format!(" ({mac})")).unwrap_or_default();
             not_kept.push(format!(
@@ -194,51 +188,30 @@ impl Import {
         files: &Arc<Mutex<ForeignFiles>>,
     ) -> anyhow::Result<VmView> {
         let client = &image::client_for(client, &request.definition.name);
-        check_names(client, &request.definition.name, disks).await?;
         self.settings
             .override_policies(client, std::slice::from_mut(request))
             .await?;
 
-        // Images stay after a failure, so that the next attempt finds them.
-        let mut images = Vec::new();
-        for disk in disks {
-            images.push(import_disk(client, &request.definition.name, disk, files).await?);
+        let importer = image::importer(client);
+        let vm_disks = Vec::from_iter(disks.iter().map(|disk| VmDisk {
+            volume: disk.volume.clone(),
+            bytes: disk.source.bytes,
+        }));
+        let imported = importer.import_vm(
+            request,
+            &vm_disks,
+            async |index| convert(&disks[index], files).await,
+            async |request| create::send(client, request).await,
+        );
+        let imported = imported.await?;
+        // The command has said itself what it has found in the user data.
+        if request.definition.first_boot.user_data.is_none() {
+            for warning in &imported.warnings {
+                output::note(&format!("warning: {warning}"));
+            }
         }
-        request.definition.image = images[0].clone().context("the first disk is empty")?;
 
-        let mut volumes = Vec::new();
-        let created = async {
-            for (disk, image) in disks.iter().zip(&images) {
-                let Some(name) = &disk.volume else { continue };
-                let size_mib = disk
-                    .source
-                    .bytes
-                    .filter(|_| image.is_none())
-                    .map(|bytes| bytes.div_ceil(1 << 20));
-                volume::create(
-                    client,
-                    name,
-                    size_mib,
-                    image.clone(),
-                    None,
-                    Some(request.definition.pool.clone()),
-                )
-                .await?;
-                volumes.push(name);
-            }
-            create::send(client, request).await
-        };
-        let vm = match created.await {
-            Ok(vm) => vm,
-            Err(error) => {
-                for name in volumes {
-                    // The first error says more.
-                    let _ = client.delete_volume(name).await;
-                }
-                return Err(error);
-            }
-        };
-
+        let vm = imported.vm.clone();
         let Some(limit) = self.waiting.limit() else {
             return Ok(vm);
         };
@@ -249,18 +222,10 @@ impl Import {
             limit,
         };
         let vm = wait.run(client).await?.unwrap_or(vm);
-        await_volumes(client, &volumes, limit).await?;
-
-        // The volumes have their own copies now.
-        let is_own = |image: &&ImageName| {
-            volumes
-                .iter()
-                .any(|volume| volume.as_str() == image.as_str())
-        };
-        for image in BTreeSet::from_iter(images.iter().flatten().filter(is_own)) {
-            if let Err(error) = client.delete_image(image).await {
-                output::note(&format!("note: image {image} stays: {error}"));
-            }
+        if let Some(volume) = importer.await_volumes(&imported, limit.time).await? {
+            let message = format!("the VM is created, but volume {volume} is not yet filled");
+            let next_step = format!("it continues: see `blixard volume show {volume}`");
+            bail!(Failure::new(limit.exit, message).next_step(next_step));
         }
         Ok(vm)
     }
@@ -275,12 +240,8 @@ fn refusal(error: InspectError) -> anyhow::Error {
 
 /// Returns the name of a VM that another hypervisor calls `given`, or that has only the name of its file.
 fn name_for(given: Option<&str>, file: &Path) -> anyhow::Result<VmName> {
-    let text = given
-        .map_or_else(
-            || file.file_stem().unwrap_or_default().to_string_lossy(),
-            Into::into,
-        )
-        .to_lowercase();
+    let stem = file.file_stem().unwrap_or_default().to_string_lossy();
+    let text = given.unwrap_or(&stem).to_lowercase();
     let words: Vec<&str> = text
         .split(|c: char| !c.is_alphanumeric())
         .filter(|word| !word.is_empty())
@@ -311,41 +272,11 @@ fn volume_name(vm: &VmName, index: usize) -> VolumeName {
         .in_project(&project)
 }
 
-/// Fails before the uploads if a name is taken.
-async fn check_names(client: &Client, name: &VmName, disks: &[PlannedDisk]) -> anyhow::Result<()> {
-    let home = client.home_project().await?;
-    let vm = client
-        .vms(false)
-        .await?
-        .into_iter()
-        .find(|vm| vm.name == name.in_project(&home))
-        .map(|vm| format!("VM named {}", vm.name));
-    let is_planned = |name: &VolumeName| {
-        disks.iter().any(|disk| {
-            disk.volume
-                .as_ref()
-                .is_some_and(|it| it.in_project(&home) == *name)
-        })
-    };
-    let volume = client
-        .volumes()
-        .await?
-        .into_iter()
-        .find(|volume| is_planned(&volume.name));
-    if let Some(taken) = vm.or(volume.map(|volume| format!("volume named {}", volume.name))) {
-        bail!(
-            Failure::new(Exit::Conflict, format!("a {taken} exists"))
-                .next_step("choose another --name")
-        );
-    }
-    Ok(())
-}
-
-/// Returns the name of a disk and its content in a format that nodes take, or `None` for an empty disk.
+/// Returns the content of a disk in a format that nodes take, or `None` for an empty disk.
 async fn convert(
     disk: &PlannedDisk,
     files: &Arc<Mutex<ForeignFiles>>,
-) -> anyhow::Result<Option<(String, std::fs::File)>> {
+) -> anyhow::Result<Option<Upload>> {
     let Some(label) = disk.file.as_deref().map(output::clean) else {
         return Ok(None);
     };
@@ -357,80 +288,10 @@ async fn convert(
             |step: &str, bytes| line.set(&format!("{label}: {step}: {}", output::bytes(bytes)));
         let mut files = files.lock();
         let file = files.disk(&source, &files::scratch_folder(), &report)?;
-        Ok(Some((label, file)))
+        Ok((label, file))
     };
-    tokio::task::spawn_blocking(work).await?.map_err(refusal)
-}
-
-/// Returns the image with the content of a disk, or `None` for an empty disk. Creates it, unless the cluster has one.
-async fn import_disk(
-    client: &Client,
-    vm: &VmName,
-    disk: &PlannedDisk,
-    files: &Arc<Mutex<ForeignFiles>>,
-) -> anyhow::Result<Option<ImageName>> {
-    let Some((label, file)) = convert(disk, files).await? else {
-        return Ok(None);
-    };
-    let hash = image::upload(client, Source::of_file(label.clone(), file)?)
-        .await?
-        .hash;
-
-    let images = client.images().await?;
-    if let Some(same) = images
-        .iter()
-        .find(|it| matches!(it.manifest, Manifest::Disk(disk) if disk.part.hash == hash))
-    {
-        return Ok(Some(same.name.clone()));
-    }
-    let (name, purpose) = disk
-        .volume
-        .as_ref()
-        .map_or((vm.as_str(), Purpose::Boot), |it| {
-            (it.as_str(), Purpose::Data)
-        });
-    let is_taken = images.iter().any(|image| image.name.as_str() == name);
-    let name = if is_taken {
-        format!("{name:.40}-{:.8}", hash.to_string())
-    } else {
-        name.to_owned()
-    }
-    .parse()?;
-    let request = AddImage {
-        name,
-        source: ImageSource::Disk { disk: hash },
-    };
-    Ok(Some(
-        purpose
-            .add(client, &request)
-            .await
-            .with_context(|| format!("import disk {label}"))?
-            .name,
-    ))
-}
-
-/// Waits until the VM's node has made the volumes.
-async fn await_volumes(
-    client: &Client,
-    volumes: &[&VolumeName],
-    limit: Limit,
-) -> anyhow::Result<()> {
-    for name in volumes {
-        let line = StatusLine::start();
-        let begun = Instant::now();
-        line.set(&format!("the node is filling volume {name}"));
-        while client.volume(name).await?.state == VolumeState::Attaching {
-            if begun.elapsed() > limit.time {
-                let failure = Failure::new(
-                    limit.exit,
-                    format!("the VM is created, but volume {name} is not yet filled"),
-                );
-                bail!(failure.next_step(format!("it continues: see `blixard volume show {name}`")));
-            }
-            tokio::time::sleep(POLL).await;
-        }
-    }
-    Ok(())
+    let (label, file) = tokio::task::spawn_blocking(work).await?.map_err(refusal)?;
+    Ok(Some(Upload::of_file(label, file)?))
 }
 
 fn plan_text(

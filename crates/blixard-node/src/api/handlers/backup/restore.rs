@@ -232,6 +232,7 @@ async fn import(
     };
     // The image has served the VM before, so it need not prove that it boots.
     let purpose = image::Purpose {
+        operation: None,
         data: true,
         architecture: Some(backup.manifest.vm.architecture),
     };

@@ -1,23 +1,21 @@
 //! Begins and carries out the download of an image, from a URL or from a registry of containers.
 //!
+//! The steps of a download are those of `blixard-client`, which a client takes for what no node can download.
+//!
 //! Each operation has a folder of its own, so a node that restarts continues its file. The secrets of a URL are only in
 //! the memory of the node that has got the request.
 
 use std::fmt::Display;
-use std::fs::File;
-use std::io::Seek;
-use std::os::fd::AsRawFd;
 
-use blixard_api::{AddImage, BeginDownload, Fault, FaultKind, ImageSource};
-use blixard_containers::Content;
+use blixard_api::{AddImage, BeginDownload, Fault, FaultKind};
+use blixard_client::import::{Fetched, Origin, store_content};
 use blixard_core::limits::URL_BYTES_MAX;
 use blixard_core::steps::NodeStep;
 use blixard_core::{
     Architecture, Change, ErrorCode, ImageDownload, Node, OperationChange, OperationId, ProjectName,
 };
-use blixard_hypervisor::{InspectError, unpack_disk};
-use blixard_images::registry::{self, Reference};
-use blixard_images::{Downloader, Event, Hashes, ImageError, Library, Remote, built_in_entry};
+use blixard_images::registry::Reference;
+use blixard_images::{Downloader, Event, Hashes, ImageError, Remote, built_in_entry};
 use blixard_runtime::tasks;
 use blixard_storage::{Activity, Runner};
 use futures::TryFutureExt;
@@ -33,11 +31,14 @@ fn failure(code: ErrorCode, message: impl Display) -> Fault {
 
 /// Converts the error of a download. An operation stores only a message, so that gets the advice too.
 fn fault_of(error: anyhow::Error) -> Fault {
-    let known = ImageError::find_in(&error);
-    let code = known.map_or(ErrorCode::DownloadFailed, |it| it.code);
-    match known.and_then(|it| it.next_step.as_ref()) {
-        Some(next_step) => failure(code, format!("{error:#}; {next_step}")),
-        None => failure(code, format!("{error:#}")),
+    let Some(known) = ImageError::find_in(&error) else {
+        return failure(ErrorCode::DownloadFailed, format!("{error:#}"));
+    };
+    match &known.next_step {
+        Some(next_step) => {
+            failure(known.code, format!("{error:#}; {next_step}")).with_hint(next_step.as_str())
+        }
+        None => failure(known.code, format!("{error:#}")),
     }
 }
 
@@ -66,10 +67,8 @@ pub(crate) async fn begin(
             .raft
             .read(|state| state.nodes.get(&me).is_some_and(Node::is_witness));
         if is_witness {
-            let text = format!(
-                "node {me} is a witness, and passes no secret of a URL on: ask another node"
-            );
-            return Err(failure(ErrorCode::DownloadFailed, text));
+            let text = format!("node {me} is a witness, and passes no secret of a URL on");
+            return Err(failure(ErrorCode::DownloadFailed, text).then("ask another node"));
         }
         server.inner.downloads.secrets().insert(id, request);
     }
@@ -114,7 +113,7 @@ async fn check(
         let registry = request
             .source
             .parse()
-            .and_then(|it: Reference| it.address());
+            .and_then(|reference: Reference| reference.address());
         servers.push(registry.map_err(|error| invalid("source", &error))?);
         if request.checksum.is_some() {
             let problem =
@@ -125,13 +124,7 @@ async fn check(
         let remote = Remote::at(&request.source).map_err(|error| invalid("source", &error))?;
         download.source = remote.address.to_string();
         servers.push(remote.address);
-    } else if request
-        .source
-        .parse()
-        .ok()
-        .and_then(|name| built_in_entry(&name))
-        .is_none()
-    {
+    } else if !is_built_in(&request.source) {
         let problem = "the source is no URL, no image in a registry, and no name of the built-in library: see `blixard image search`";
         return Err(Fault::invalid_field("download.source", problem));
     }
@@ -153,6 +146,12 @@ async fn check(
         allowed.map_err(|error| fault_of(error.into()))?;
     }
     Ok(download)
+}
+
+fn is_built_in(source: &str) -> bool {
+    source
+        .parse()
+        .is_ok_and(|name| built_in_entry(&name).is_some())
 }
 
 fn downloader(
@@ -213,8 +212,14 @@ pub(crate) async fn carry_out(
     let _turn = server.inner.downloads.turn().await;
 
     show(runner, id, "connecting", 0, None);
-    let (content, listed) = fetch(server, id, download).await?;
-    let source = store(server, id, content).await?;
+    // The downloaded files stay in the folder of the operation, for another attempt.
+    let (fetched, listed) = fetch(server, id, download).await?;
+    let source = store_content(fetched.content, fetched.name, |_, file| {
+        show(runner, id, "storing the image", 0, None);
+        image::store_file(server, file).map_ok(|blob| blob.hash)
+    });
+    let source = source.await?;
+
     let request = AddImage {
         name: download.image.clone(),
         source,
@@ -222,6 +227,7 @@ pub(crate) async fn carry_out(
     let purpose = image::Purpose {
         data: download.is_data,
         architecture: download.architecture.or(listed),
+        operation: None,
     };
     let added = image::add_for(
         server.clone(),
@@ -247,7 +253,7 @@ async fn fetch(
     server: &Server,
     id: OperationId,
     download: &ImageDownload,
-) -> Result<(Content, Option<Architecture>), Fault> {
+) -> Result<(Fetched, Option<Architecture>), Fault> {
     let mut source = download.source.clone();
     let mut checksum = download.checksum.clone();
     if download.has_secret {
@@ -267,28 +273,23 @@ async fn fetch(
         } => show(&runner, id, "downloading", bytes_done, bytes_total),
         Event::Verifying(_) => show(&runner, id, "verifying", 0, None),
         Event::Converting(step) => show(&runner, id, step, 0, None),
+        Event::Working { step, bytes } => show(&runner, id, step, bytes, None),
         Event::Note(text) => tracing::info!(operation = %id, text, "a download has a note"),
-        Event::Idle => {}
+        Event::Sending { .. } | Event::Idle => {}
     });
     let usual = server.inner.raft.read(|state| state.usual_architecture());
     let architecture = download.architecture.unwrap_or(usual);
-    let downloads = &server.inner.downloads;
-    let pull = downloads.pull(downloader.clone(), architecture, download.is_data);
+    let fetcher = server.inner.downloads.fetcher(id, downloader);
+    let is_data = download.is_data;
     let work = async move {
-        if Reference::is_meant(&source) {
-            let image = registry::find(&downloader, &source.parse()?, architecture).await?;
+        std::fs::create_dir_all(&fetcher.scratch)?;
+        let checksum = checksum.as_deref();
+        let origin = Origin::find(&fetcher.downloader, &source, checksum, architecture).await?;
+        if let Origin::Registry { image, .. } = &origin {
             tracing::info!(operation = %id, source, digest = %image.digest, "pulling an image");
-            // The layers stay in the folder of the operation, for another attempt.
-            let (content, _layers) = pull.run(&image).await?;
-            return Ok((content, None));
         }
-
-        let library = Library::new(downloader.clone(), None);
-        let remote = library
-            .locate(&source, checksum.as_deref(), architecture)
-            .await?;
-        let file = blixard_images::fetch(&downloader, &remote).await?;
-        Ok((Content::Disk(File::open(file.path())?), remote.architecture))
+        let fetched = fetcher.fetch(&origin, is_data).await?;
+        Ok((fetched, origin.listed_architecture()))
     };
 
     // The download writes to its file without a thread of its own, which must not delay consensus.
@@ -299,53 +300,4 @@ async fn fetch(
         .await;
     let fetched = fetched.map_err(anyhow::Error::from)?;
     fetched.ok_or_else(Fault::wrong_answer)?.map_err(fault_of)
-}
-
-/// Stores the files of a download until its image uses them.
-async fn store(server: &Server, id: OperationId, content: Content) -> Result<ImageSource, Fault> {
-    let store = |file| {
-        show(&server.inner.runner, id, "storing the image", 0, None);
-        image::store_file(server, file).map_ok(|blob| blob.hash)
-    };
-    Ok(match content {
-        Content::Disk(file) => ImageSource::Disk {
-            disk: store(unpack(server, id, file).await?).await?,
-        },
-        Content::Container {
-            kernel,
-            initrd,
-            root,
-            cmdline,
-        } => ImageSource::Kernel {
-            kernel: store(kernel).await?,
-            initrd: Some(store(initrd).await?),
-            root: Some(store(root).await?),
-            cmdline,
-        },
-    })
-}
-
-/// Returns the qcow2 or raw disk that a file is, or has in it.
-async fn unpack(server: &Server, id: OperationId, file: File) -> Result<File, Fault> {
-    let runner = server.inner.runner.clone();
-    let scratch = server.inner.downloads.folder(id);
-    let work = move || {
-        let report = |step: &str, bytes| show(&runner, id, step, bytes, None);
-        // The disk of a containerDisk has no name.
-        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-        let mut disk = match unpack_disk(path.as_ref(), &scratch, &report) {
-            Err(InspectError::Refused { reason, .. }) => {
-                return Err(failure(
-                    ErrorCode::Conflict,
-                    format!("the file cannot be used: {reason}"),
-                ));
-            }
-            Err(error) => return Err(fault_of(error.into())),
-            Ok(Some(unpacked)) => unpacked,
-            Ok(None) => file,
-        };
-        disk.rewind().map_err(anyhow::Error::from)?;
-        Ok(disk)
-    };
-    tasks::blocking(work).await.map_err(anyhow::Error::from)?
 }

@@ -13,7 +13,8 @@ use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use blixard_core::{
     Answer, Architecture, BlobHash, Change, DiskFormat, DiskPart, FeatureLevel, Image, ImageId,
-    ImageName, Manifest, Node, NodeId, Part, Prefetch, ProjectName, TeamChange,
+    ImageName, Manifest, Node, NodeId, OperationChange, OperationId, Part, Prefetch, ProjectName,
+    TeamChange, VmImportStep,
 };
 use blixard_hypervisor::InspectError;
 use bytes::Bytes;
@@ -198,6 +199,8 @@ pub(crate) struct Purpose {
     pub(crate) data: bool,
     /// Architecture of a disk. Without a value, that of its boot loader.
     pub(crate) architecture: Option<Architecture>,
+    /// Import of a VM that gets the image, and removes it at its end unless the VM boots from it.
+    pub(crate) operation: Option<OperationId>,
 }
 
 pub(crate) async fn add(
@@ -268,6 +271,15 @@ pub(super) async fn add_for(
         // Data needs no architecture, so a cluster that cannot record one takes it too.
         if purpose.data && state.level < FeatureLevel::FOURTH {
             found = Architecture::default();
+        }
+        if let Some(operation) = purpose.operation {
+            let architecture = purpose.architecture.unwrap_or(found);
+            let step = VmImportStep::AddDisk {
+                image: Box::new(image),
+                mode,
+                architecture,
+            };
+            return Change::Operation(operation, OperationChange::ImportVm(Box::new(step)));
         }
         match owner {
             Some(project) => {

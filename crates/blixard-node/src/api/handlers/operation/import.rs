@@ -28,7 +28,7 @@ pub(crate) async fn attempt(server: &Server, id: OperationId) -> io::Result<Repe
         .inner
         .raft
         .read(|state| state.operations.get(id).cloned());
-    let Some(operation) = operation.filter(|it| it.end.is_none()) else {
+    let Some(operation) = operation.filter(|operation| operation.end.is_none()) else {
         return Ok(Repeat::Later);
     };
     let is_download = matches!(operation.task, OperationSteps::Download(_));

@@ -1,6 +1,7 @@
 //! Requests that begin, list, show and cancel operations.
 
 pub(crate) mod import;
+pub(crate) mod vm_import;
 
 use std::time::Duration;
 
@@ -43,7 +44,7 @@ async fn read_barrier(server: &Server) -> Result<(), Fault> {
     Ok(server.inner.raft.read(|state| state.check_level(&any))?)
 }
 
-fn find(
+pub(super) fn find(
     server: &Server,
     access: &Access,
     id: OperationId,
@@ -192,6 +193,7 @@ async fn progress(
             }
             return recorded;
         }
+        (OperationSteps::VmImport(_), _) => return recorded,
         _ => {}
     }
 

@@ -1,6 +1,6 @@
 //! Requests about operations.
 
-use blixard_api::OperationView;
+use blixard_api::{DefinedView, OperationView};
 use blixard_core::ClientRole::{Operator, Viewer};
 use http::Method;
 
@@ -46,6 +46,24 @@ pub(super) fn routes() -> Vec<Route> {
             operation::cancel,
             "Cancel an operation. That of a drain needs the role admin.",
             json::<OperationView>,
+        )
+        .scoped(Listed),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/vm-imports",
+            operation::vm_import::begin,
+            "Begin the import of a VM. Add its disks as images of this operation.",
+            json::<OperationView>,
+        )
+        .scoped(Listed),
+        route(
+            Operator,
+            Method::POST,
+            "/v1/vm-imports/{operation}/vm",
+            operation::vm_import::create,
+            "Create the VM of an import and its volumes: all of them, or none.",
+            json::<DefinedView>,
         )
         .scoped(Listed),
     ]
