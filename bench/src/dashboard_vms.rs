@@ -75,8 +75,8 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             .context("read the time")
     };
 
-    let [mut rows, mut change] =
-        ["first rows", "from `vm stop` until the list shows it"].map(|it| Samples::of(it, "ms"));
+    let [mut rows, mut change] = ["first rows", "from `vm stop` until the list shows it"]
+        .map(|name| Samples::of(name, "ms"));
     let mut actions = Vec::from_iter(ACTIONS.iter().map(|(what, ..)| Samples::of(what, "ms")));
     for run in 0..request.runs {
         rows.add(dashboard::load(&mut cluster, &browser, &list)?.1);

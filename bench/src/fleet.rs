@@ -252,8 +252,8 @@ fn measure(request: &Request, rows: &mut Rows) -> Result<()> {
         );
         [(0, &mut rows.first), (STEPS - 1, &mut rows.last)]
             .into_iter()
-            .filter(|it| it.0 == step)
-            .for_each(|it| it.1.add(rate));
+            .filter(|(measured_step, _)| *measured_step == step)
+            .for_each(|(_, samples)| samples.add(rate));
     }
 
     request.interrupt.wait(REST)?;

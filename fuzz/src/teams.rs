@@ -72,7 +72,8 @@ pub(crate) fn token_examples() -> Examples {
 pub(crate) fn plugin(input: &[u8]) -> Result<Vec<u8>, String> {
     let (method, request) = input.split_first().ok_or("the input has no method")?;
     let method = METHODS[usize::from(*method) % METHODS.len()];
-    let call = blixard_provider::decode_request(method, request).map_err(|it| format!("{it:#}"))?;
+    let call =
+        blixard_provider::decode_request(method, request).map_err(|error| format!("{error:#}"))?;
     assert!(call.is_some(), "the provider has no method {method}");
     Ok(Vec::new())
 }

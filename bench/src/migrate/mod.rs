@@ -168,7 +168,7 @@ fn migrate(cluster: &mut Cluster, script: &str, replicas: usize) -> Result<Figur
             .cloned()
             .unwrap_or_default();
         ensure!(
-            all.len() == replicas && all.iter().all(|it| it["bytes_at_risk"] == 0),
+            all.len() == replicas && all.iter().all(|replica| replica["bytes_at_risk"] == 0),
             "the replicas are {all:?}"
         );
         Ok(())

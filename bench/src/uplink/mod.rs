@@ -157,15 +157,15 @@ fn summarise(case: &str, traffic: Traffic, runs: &[Measured], results: &mut Resu
         runs.iter().for_each(|run| samples.add(value(run)));
         samples
     };
-    let quiet = samples("write on the quiet link, p50", "ms", |it| it.quiet.p50_ms);
-    let median = samples("write, p50", "ms", |it| it.busy.p50_ms);
-    let tail = samples("write, p99", "ms", |it| it.busy.p99_ms);
-    let longest = samples("write, longest", "ms", |it| it.busy.max_ms);
-    let failures = samples("failed writes", "", |it| it.busy.failures);
-    let elections = samples("elections", "", |it| it.elections);
-    let paused = samples("paused guests", "s", |it| it.paused.as_secs_f64());
-    let rate = samples("received by the other hosts", "Mbit/s", |it| {
-        it.delivered_mbit
+    let quiet = samples("write on the quiet link, p50", "ms", |run| run.quiet.p50_ms);
+    let median = samples("write, p50", "ms", |run| run.busy.p50_ms);
+    let tail = samples("write, p99", "ms", |run| run.busy.p99_ms);
+    let longest = samples("write, longest", "ms", |run| run.busy.max_ms);
+    let failures = samples("failed writes", "", |run| run.busy.failures);
+    let elections = samples("elections", "", |run| run.elections);
+    let paused = samples("paused guests", "s", |run| run.paused.as_secs_f64());
+    let rate = samples("received by the other hosts", "Mbit/s", |run| {
+        run.delivered_mbit
     });
 
     for never in [("elections", &elections), ("paused guests", &paused)] {

@@ -162,7 +162,7 @@ impl Directory {
         let mut nodes = vec![("", first)];
         while let Some((separator, (node, after))) = [", ", " and "]
             .into_iter()
-            .find_map(|it| Some((it, split_number(rest.strip_prefix(it)?)?)))
+            .find_map(|word| Some((word, split_number(rest.strip_prefix(word)?)?)))
         {
             nodes.push((separator, node));
             rest = after;

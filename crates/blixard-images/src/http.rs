@@ -175,7 +175,7 @@ impl DownloadResponse {
         }
         let values = self.response.headers().get_all(WWW_AUTHENTICATE).iter();
         values
-            .map(|it| String::from_utf8_lossy(it.as_bytes()).into_owned())
+            .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned())
             .collect()
     }
 }

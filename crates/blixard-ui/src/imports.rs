@@ -180,7 +180,7 @@ impl Imports {
                 let total = head
                     .headers
                     .get(header::CONTENT_LENGTH)
-                    .and_then(|it| it.to_str().ok()?.parse().ok());
+                    .and_then(|value| value.to_str().ok()?.parse().ok());
                 let guard = received.clone().drop_guard();
                 let content = body.into_data_stream().map_err(move |error| {
                     let _held_until_the_stream_is_dropped = &guard;
@@ -261,7 +261,10 @@ impl Imports {
 
 /// Returns the project that a request has chosen.
 fn project_of(headers: &HeaderMap) -> Result<Option<ProjectName>, Fault> {
-    let Some(value) = headers.get(PROJECT_HEADER).filter(|it| *it != ALL_PROJECTS) else {
+    let Some(value) = headers
+        .get(PROJECT_HEADER)
+        .filter(|value| *value != ALL_PROJECTS)
+    else {
         return Ok(None);
     };
     let project = String::from_utf8_lossy(value.as_bytes()).parse();

@@ -262,7 +262,7 @@ pub(crate) fn next_step_of(error: &anyhow::Error) -> Option<String> {
                     "the key in {KEY_VARIABLE} has expired or was revoked: ask an admin for a new one of `blixard client create`"
                 )),
                 ClientError::Refused(_, key)
-                    if UserState::locate().is_ok_and(|it| it.has_signed_in()) =>
+                    if UserState::locate().is_ok_and(|user| user.has_signed_in()) =>
                 {
                     Some(format!(
                         "your login may have ended: run `blixard login`; in a cluster without single sign-on, ask an admin to run \

@@ -9,7 +9,8 @@ impl State {
     /// Returns all grants of a key, also those that have ended and are not removed yet.
     pub fn grants_of(&self, key: EndpointId) -> Vec<RoleGrant> {
         let permanent = self.clients.get(&key);
-        let mut grants = Vec::from_iter(permanent.map(|it| RoleGrant::new(it.role, None, None)));
+        let mut grants =
+            Vec::from_iter(permanent.map(|client| RoleGrant::new(client.role, None, None)));
         if let Some(limited) = self.teams.keys.get(&key) {
             grants.extend_from_slice(&limited.grants);
         }
@@ -47,7 +48,11 @@ impl State {
     pub fn end_of_role(&self, key: EndpointId, role: ClientRole, project: &str) -> Option<UnixMs> {
         let mut last = UnixMs(0);
         for grant in self.grants_of(key) {
-            if grant.role >= role && grant.project.is_none_or(|it| it.as_str() == project) {
+            if grant.role >= role
+                && grant
+                    .project
+                    .is_none_or(|granted| granted.as_str() == project)
+            {
                 last = last.max(grant.expires_at?);
             }
         }

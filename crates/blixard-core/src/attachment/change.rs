@@ -21,7 +21,8 @@ impl State {
     pub fn vms_reading(&self, point: PointId) -> impl Iterator<Item = &Vm> {
         let reads_it = move |vm: &&VmId| {
             let attachments = self.attachments_of(**vm);
-            attachments.is_some_and(|it| it.points.iter().any(|known| known.id == point))
+            attachments
+                .is_some_and(|attached| attached.points.iter().any(|known| known.id == point))
         };
         let ids = self.points.attachments.keys().filter(reads_it);
         ids.filter_map(|id| self.vms.get(id))
@@ -50,11 +51,15 @@ pub(crate) fn change_attachments(
 ) -> Outcome {
     let vm = state.vms.get(&id).ok_or(Rejection::UnknownVm)?;
     let present = state.attachments_of(id);
-    let mut points = present.map(|it| it.points.clone()).unwrap_or_default();
-    let start = present.map(|it| it.start).or(GuestStart::of(vm));
+    let mut points = present
+        .map(|attached| attached.points.clone())
+        .unwrap_or_default();
+    let start = present
+        .map(|attached| attached.start)
+        .or(GuestStart::of(vm));
 
     match change {
-        AttachmentChange::Attach(new) if points.iter().any(|it| it.id == new.id) => {}
+        AttachmentChange::Attach(new) if points.iter().any(|known| known.id == new.id) => {}
         AttachmentChange::Attach(new) => {
             check_takes_disks(state, vm)?;
             check_readable(state, vm, new)?;
@@ -63,7 +68,7 @@ pub(crate) fn change_attachments(
             points.push((**new).clone());
         }
         AttachmentChange::Detach(point) => {
-            if points.extract_if(.., |it| it.id == *point).count() == 0 {
+            if points.extract_if(.., |known| known.id == *point).count() == 0 {
                 let vm = vm.name.clone();
                 return Err(Rejection::NotAttached { vm, point: *point });
             }

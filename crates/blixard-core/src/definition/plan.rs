@@ -470,11 +470,11 @@ pub(super) fn completed<'a>(
     project::complete_in_project(state, &mut definition);
 
     let present = before.map(|vm| state.definition(vm));
-    let volumes_before = present.as_ref().map_or(&[][..], |it| &it.volumes);
+    let volumes_before = present.as_ref().map_or(&[][..], |present| &present.volumes);
     definition
         .container
         .complete(volumes_before, &definition.volumes);
-    let present = present.as_ref().map(|it| &it.hardware);
+    let present = present.as_ref().map(|present| &present.hardware);
     definition.hardware.complete(present, state.level);
 
     let known = || {

@@ -17,7 +17,11 @@ const GROUP_FUNCTIONS_MAX: usize = 16;
 fn overlap(one: &Device, other: &Device) -> bool {
     let mut renamed = other.definition.clone();
     renamed.name = one.definition.name.clone();
-    renamed == one.definition || one.group.keys().any(|it| other.group.contains_key(it))
+    renamed == one.definition
+        || one
+            .group
+            .keys()
+            .any(|address| other.group.contains_key(address))
 }
 
 impl DeviceDefinition {
@@ -56,7 +60,7 @@ impl State {
         if let Some(other) = self
             .devices
             .named(name)
-            .find(|it| it.is_pci() != device.is_pci())
+            .find(|other| other.is_pci() != device.is_pci())
         {
             let other = &other.definition;
             return Err(DeviceRefusal::OtherKind {
@@ -69,7 +73,7 @@ impl State {
         let others = || {
             self.devices
                 .of(*node)
-                .filter(|it| it.definition.name != *name)
+                .filter(|other| other.definition.name != *name)
         };
         if let Some(other) = others().find(|other| overlap(device, other)) {
             return Err(DeviceRefusal::HasAnotherName {
@@ -98,7 +102,7 @@ impl State {
         wanted: &BTreeSet<DeviceName>,
         present: Option<&BTreeSet<DeviceName>>,
     ) -> Checked {
-        let is_added = |name: &&DeviceName| present.is_none_or(|it| !it.contains(*name));
+        let is_added = |name: &&DeviceName| present.is_none_or(|devices| !devices.contains(*name));
         let mut added = wanted.iter().filter(is_added);
         match added.find(|name| self.devices.named(name).next().is_none()) {
             None => Ok(()),

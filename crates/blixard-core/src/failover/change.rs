@@ -104,8 +104,11 @@ pub(crate) fn change_availability(
             }
             // The new holder may have a guest of its own, from a copy of the data directory.
             let protected = state.availability.protections.clone();
-            let is_handed_over = |vm, it: &Migration| {
-                protected.get(&vm).is_some_and(|it| it.is_enforced) && it.from.node == node
+            let is_handed_over = |vm, migration: &Migration| {
+                protected
+                    .get(&vm)
+                    .is_some_and(|protection| protection.is_enforced)
+                    && migration.from.node == node
             };
             state.cancel_moves(
                 is_handed_over,
@@ -113,8 +116,8 @@ pub(crate) fn change_availability(
             );
             let here: Vec<VmId> = state
                 .protected_vms()
-                .filter(|it| it.1.node == node)
-                .map(|it| it.0.id)
+                .filter(|(_, placement, ..)| placement.node == node)
+                .map(|(vm, ..)| vm.id)
                 .collect();
             for vm in here {
                 state.protection_mut(vm)?.obstacle = None;
@@ -163,8 +166,8 @@ pub(crate) fn change_availability(
                 .vms
                 .get(&vm)
                 .is_some_and(|vm| vm.placement == Some(at));
-            let protection =
-                Some(state.protection_mut(vm)?).filter(|it| is_here && it.number == number);
+            let protection = Some(state.protection_mut(vm)?)
+                .filter(|protection| is_here && protection.number == number);
             protection.ok_or_else(lease::outdated)?.is_enforced = true;
         }
         AvailabilityChange::MoveVm {
@@ -328,7 +331,7 @@ pub(crate) fn check_availability(state: &State) -> Result<(), String> {
         (
             leases
                 .values()
-                .all(|it| it.holder.is_none() || it.fenced_at.is_none()),
+                .all(|lease| lease.holder.is_none() || lease.fenced_at.is_none()),
             "a fenced node holds its lease",
         ),
         (

@@ -165,7 +165,7 @@ fn audited_operation(state: &State, command: &Command) -> Option<(AuditOperation
             let differences = state.requested_differences(command);
             let words: String = differences
                 .iter()
-                .map(|it| format!(" {}={}", it.property, it.to))
+                .map(|difference| format!(" {}={}", difference.property, difference.to))
                 .collect();
             (
                 AuditOperation::ChangeSettings,
@@ -236,7 +236,7 @@ fn audited_operation(state: &State, command: &Command) -> Option<(AuditOperation
                 .storage
                 .volumes
                 .get(id)
-                .map_or(id.to_string(), |it| it.definition.name.to_string());
+                .map_or(id.to_string(), |volume| volume.definition.name.to_string());
             (
                 AuditOperation::ChangeSettings,
                 format!("delete volume {name}"),
@@ -245,7 +245,7 @@ fn audited_operation(state: &State, command: &Command) -> Option<(AuditOperation
         Change::FailOver(failover) => {
             let name = state
                 .disk_group(failover.group)
-                .map_or(failover.group.to_string(), |it| it.name.to_string());
+                .map_or(failover.group.to_string(), |group| group.name.to_string());
             (
                 AuditOperation::ChangeSettings,
                 format!("failover {name} to={}", failover.to.node),
@@ -371,7 +371,7 @@ fn operation_object(state: &State, id: OperationId, change: &OperationChange) ->
     Some(match change {
         OperationChange::Restore(vm, source, restart) => {
             let job = job_object(state, *vm, &JobKind::Restore(source.clone()));
-            let name = state.vms.get(vm).map(|it| it.name.to_string());
+            let name = state.vms.get(vm).map(|record| record.name.to_string());
             let restart = if *restart { " restart" } else { "" };
             format!("{job} vm={}{restart}", name.unwrap_or(vm.to_string()))
         }
@@ -396,7 +396,7 @@ fn operation_object(state: &State, id: OperationId, change: &OperationChange) ->
             let original = state
                 .vms
                 .get(&takeover.original)
-                .map(|it| it.name.to_string());
+                .map(|record| record.name.to_string());
             let original = original.unwrap_or(takeover.original.to_string());
             format!(
                 "{job} vm={} takes_over={original}",
@@ -406,12 +406,12 @@ fn operation_object(state: &State, id: OperationId, change: &OperationChange) ->
         OperationChange::Rebalance(rebalance) => format!("rebalance moves={}", rebalance.total),
         OperationChange::Detach(disk, is_forced) => {
             let volume = state.storage.volumes.get(disk);
-            let name = volume.map(|it| it.definition.name.to_string());
+            let name = volume.map(|volume| volume.definition.name.to_string());
             let force = if *is_forced { " force" } else { "" };
             format!("detach volume {}{force}", name.unwrap_or(disk.to_string()))
         }
-        OperationChange::Download(it) => {
-            format!("download image {} from={}", it.image, it.source)
+        OperationChange::Download(download) => {
+            format!("download image {} from={}", download.image, download.source)
         }
         OperationChange::Cancel => format!("cancel operation {id}"),
         OperationChange::ImportVm(_)

@@ -91,7 +91,7 @@ impl State {
             });
         }
         let mut volumes = self.volumes_awaiting(id);
-        if let Some(volume) = volumes.find(|it| is_selected(it.definition.name.project())) {
+        if let Some(volume) = volumes.find(|volume| is_selected(volume.definition.name.project())) {
             let volume = &volume.definition.name;
             let image = self.name_of_image_in(volume.project(), image);
             return Err(ImageRefusal::InUse {

@@ -83,7 +83,7 @@ pub(crate) fn start_vm(state: &mut State, id: VmId) -> Outcome {
 
 /// Returns true if a start of the VM begins another run.
 pub(super) fn needs_new_run(state: &State, vm: &Vm) -> bool {
-    let is_reported = vm.observed.as_ref().map(|it| it.run) == Some(vm.desired.run);
+    let is_reported = vm.observed.as_ref().map(|observed| observed.run) == Some(vm.desired.run);
     let has_failed = is_reported && state.halts.get(&vm.id) == Some(&GuestHalt::Failed);
     has_failed || !vm.should_run()
 }

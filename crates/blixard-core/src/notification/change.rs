@@ -170,7 +170,9 @@ pub(crate) fn notify(state: &mut State, events: &[EventKind], at: UnixMs) {
         .iter()
         .filter(|voter| state.nodes.contains_key(voter));
     let all = voters.clone().count();
-    let answering = voters.filter(|it| !state.history.lost.contains(it)).count();
+    let answering = voters
+        .filter(|voter| !state.history.lost.contains(voter))
+        .count();
     let is_thin = answering < all && answering <= all / 2 + 1;
     if std::mem::replace(&mut state.notifications.is_quorum_thin, is_thin) != is_thin {
         let next = if is_thin {

@@ -157,7 +157,7 @@ fn cancel_operation(state: &mut State, id: OperationId, by: Actor, at: UnixMs) -
         }
         OperationSteps::Rebalance(rebalance) => {
             let current = rebalance.current.and_then(|id| state.operations.get(id));
-            if let Some((child, vm)) = current.and_then(|it| Some((it.id, it.vm_id()?))) {
+            if let Some((child, vm)) = current.and_then(|child| Some((child.id, child.vm_id()?))) {
                 // A committed move ends by itself in a moment.
                 let _ = state.step_move(vm, child.into(), &cancel_move, by);
             }

@@ -16,7 +16,8 @@ pub(super) fn check_download(state: &State, id: OperationId, download: &ImageDow
     }
 
     let running = state.operations.running();
-    let downloads = running.filter(|it| matches!(it.task, OperationSteps::Download(_)));
+    let downloads =
+        running.filter(|operation| matches!(operation.task, OperationSteps::Download(_)));
     check_limit(downloads.count(), IMPORTS_MAX, "downloads")
 }
 

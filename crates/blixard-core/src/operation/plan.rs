@@ -30,7 +30,9 @@ impl State {
                 // Its client takes the steps.
                 OperationSteps::VmImport(_) => None,
                 OperationSteps::Drain(node) => plan_end_of_drain(self, *node, open),
-                OperationSteps::Rebalance(it) => plan_next_move(self, operation, it, open, now),
+                OperationSteps::Rebalance(rebalance) => {
+                    plan_next_move(self, operation, rebalance, open, now)
+                }
                 // Their nodes report what they have done.
                 OperationSteps::Job(..)
                 | OperationSteps::Migration(_)
@@ -84,7 +86,7 @@ fn plan_import(
     steady: &BTreeSet<NodeId>,
 ) -> Option<OperationChange> {
     let node = &operation.importing_node()?;
-    let holds_images = |id: &NodeId| state.nodes.get(id).is_some_and(|it| !it.is_witness());
+    let holds_images = |id: &NodeId| state.nodes.get(id).is_some_and(|node| !node.is_witness());
     if steady.contains(node) && holds_images(node) {
         return None;
     }

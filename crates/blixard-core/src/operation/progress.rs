@@ -230,7 +230,7 @@ fn new_drain(state: &State, command: &Command, node: NodeId) -> Operation {
 
 fn running_drain(state: &State, node: NodeId) -> Option<&Operation> {
     let mut running = state.operations.running();
-    running.find(|it| it.task == OperationSteps::Drain(node))
+    running.find(|operation| operation.task == OperationSteps::Drain(node))
 }
 
 fn job_task(state: &State, vm: VmId, task: &JobKind) -> OperationSteps {
@@ -247,7 +247,12 @@ pub(super) fn name_of_source(state: &State, source: &RestoreSource) -> Option<Sn
         return None;
     };
     let mut snapshots = state.points_of(*vm).snapshots.iter();
-    Some(snapshots.find(|it| it.point.id == *id)?.name.clone())
+    Some(
+        snapshots
+            .find(|snapshot| snapshot.point.id == *id)?
+            .name
+            .clone(),
+    )
 }
 
 /// Records what an accepted command has begun and ended, and takes the steps that follow. Returns their events.
@@ -275,7 +280,7 @@ pub(crate) fn update_operations(
 /// Takes the next steps of the operations of one VM, or of all operations. Returns their events.
 fn advance_operations(state: &mut State, only: Option<VmId>, command: &Command) -> Vec<EventKind> {
     let running = state.operations.running();
-    let affected = running.filter(|it| only.is_none() || it.vm_id() == only);
+    let affected = running.filter(|operation| only.is_none() || operation.vm_id() == only);
     let mut events = Vec::new();
     for id in Vec::from_iter(affected.map(|operation| operation.id)) {
         let original = original_of_takeover(state, id);
@@ -283,7 +288,7 @@ fn advance_operations(state: &mut State, only: Option<VmId>, command: &Command) 
             // The end of its move has ended a rebalancing.
             None => continue,
             Some(it) if it.restore_step().is_some() => advance_restore(state, id, command),
-            Some(it) => progress_of(state, it, &command.change),
+            Some(operation) => progress_of(state, operation, &command.change),
         };
         let Progress::Ended(failure) = progress else {
             continue;
@@ -480,7 +485,7 @@ fn add_to_history(history: &mut VecDeque<Operation>, operation: Operation, limit
     let is_scheduled = |operation: &Operation| matches!(operation.by, Actor::Node(_));
     history.push_back(operation);
     while history.len() > limit {
-        let scheduled = history.iter().filter(|it| is_scheduled(it)).count();
+        let scheduled = history.iter().filter(|ended| is_scheduled(ended)).count();
         let oldest_scheduled = history.iter().position(is_scheduled);
         match oldest_scheduled {
             Some(position) if scheduled > limit / 2 => history.remove(position),

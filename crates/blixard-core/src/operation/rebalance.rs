@@ -17,7 +17,7 @@ pub(super) fn check_rebalance(state: &State, id: OperationId, rebalance: &Rebala
     }
 
     let mut running = state.operations.running();
-    match running.find(|it| matches!(it.task, OperationSteps::Rebalance(_))) {
+    match running.find(|operation| matches!(operation.task, OperationSteps::Rebalance(_))) {
         Some(other) => Err(OperationRefusal::RebalancingRuns {
             operation: other.id,
         }

@@ -311,7 +311,7 @@ impl OperationChange {
 impl Operations {
     /// Returns the operation with this id, whether it runs or has ended.
     pub fn get(&self, id: OperationId) -> Option<&Operation> {
-        let ended = || self.ended().filter(|it| it.id == id).last();
+        let ended = || self.ended().filter(|operation| operation.id == id).last();
         self.running.get(&id).or_else(ended)
     }
 
@@ -329,8 +329,8 @@ impl Operations {
     /// Returns the newest drain of a node.
     pub fn last_drain(&self, node: NodeId) -> Option<&Operation> {
         let all = self.running().chain(&self.ended_others);
-        let drains = all.filter(|it| it.task == OperationSteps::Drain(node));
-        drains.max_by_key(|it| it.number)
+        let drains = all.filter(|operation| operation.task == OperationSteps::Drain(node));
+        drains.max_by_key(|drain| drain.number)
     }
 
     /// Returns true if a volume has to leave its guest even while that has it mounted.

@@ -74,7 +74,10 @@ pub(super) fn check_import(
     check_new_operation(state, id)?;
     state.nodes.get(&node).ok_or(Rejection::UnknownNode(node))?;
     state.target(&request.target)?;
-    let imports = state.operations.running().filter(|it| is_import(it));
+    let imports = state
+        .operations
+        .running()
+        .filter(|operation| is_import(operation));
     check_limit(
         imports.count(),
         IMPORTS_MAX,
@@ -84,7 +87,12 @@ pub(super) fn check_import(
 
 pub(super) fn assign_import(state: &mut State, id: OperationId, to: NodeId) -> Checked {
     state.nodes.get(&to).ok_or(Rejection::UnknownNode(to))?;
-    match state.operations.running.get_mut(&id).map(|it| &mut it.task) {
+    match state
+        .operations
+        .running
+        .get_mut(&id)
+        .map(|operation| &mut operation.task)
+    {
         Some(OperationSteps::Restore(Restore {
             step: RestoreStep::Importing(node, _),
             ..
@@ -273,7 +281,7 @@ pub(super) fn restart_after_restore(state: &mut State, operation: &Operation) ->
     let has_failed = operation
         .end
         .as_ref()
-        .is_some_and(|it| it.failure.is_some());
+        .is_some_and(|end| end.failure.is_some());
     let may_start = match restore.step {
         // A VM whose node was removed has lost its disk. One that was pending before has none yet.
         RestoreStep::Stopping(_, placement) => vm.placement.is_some() || placement.is_none(),

@@ -51,7 +51,11 @@ impl State {
             }
             .into());
         }
-        if let Some(other) = self.pools.of(*node).find(|it| it.definition.path == *path) {
+        if let Some(other) = self
+            .pools
+            .of(*node)
+            .find(|pool| pool.definition.path == *path)
+        {
             let other = &other.definition.name;
             return Err(PoolRefusal::HasAnotherName {
                 node: *node,
@@ -72,7 +76,7 @@ impl State {
     pub fn disks_in_pool(&self, node: NodeId, name: &PoolName) -> impl Iterator<Item = DiskId> {
         let is_in_pool = move |disk: &DiskId| {
             let location = self.pools.location(node, *disk);
-            location.is_some_and(|it| it.pool.as_ref() == Some(name))
+            location.is_some_and(|location| location.pool.as_ref() == Some(name))
                 || self.pool_of_disk(*disk).as_ref() == Some(name)
         };
         self.copies_on(node)
@@ -88,7 +92,7 @@ impl State {
         let hosts = self
             .pools
             .all()
-            .filter(|it| it.definition.name == *pool)
+            .filter(|known| known.definition.name == *pool)
             .count();
         if hosts == 0 {
             return Err(PoolRefusal::NotFound { pool: pool.clone() }.into());
@@ -138,7 +142,10 @@ pub(crate) fn change_pools(state: &mut State, by: Actor, change: &PoolChange) ->
             check_status(status)?;
             let own = state.pools.by_node.get_mut(node).into_iter();
             // The pool may have been removed meanwhile.
-            for pool in own.flat_map(BTreeMap::values_mut).filter(|it| it.id == *id) {
+            for pool in own
+                .flat_map(BTreeMap::values_mut)
+                .filter(|pool| pool.id == *id)
+            {
                 pool.status = status.clone();
             }
             reread_stamps_in_failed_pools(state, *node);
@@ -290,7 +297,7 @@ fn locate(
     for (disk, location) in disks {
         let record = location
             .clone()
-            .and_then(|it| record_of_location(state, *disk, it));
+            .and_then(|location| record_of_location(state, *disk, location));
         if record.as_ref().is_some_and(|record| record.is_lost) {
             note_lost_file(state, node, *disk);
         }
@@ -322,7 +329,7 @@ fn separate_lost_disks(state: &mut State, node: NodeId) {
         let is_lost = state
             .pools
             .location(node, disk)
-            .is_some_and(|it| it.is_lost);
+            .is_some_and(|location| location.is_lost);
         if promotion.node != node || !is_lost {
             continue;
         }

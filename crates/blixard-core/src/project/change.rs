@@ -47,7 +47,11 @@ impl State {
             project.devices.len(),
             limits::DEVICES_PER_NODE_MAX,
         )?;
-        let present = self.teams.projects.get(name).map(|it| &it.devices);
+        let present = self
+            .teams
+            .projects
+            .get(name)
+            .map(|project| &project.devices);
         self.check_added_devices(&project.devices, present)?;
         check_granted_pools(self, project)?;
         for lan in &project.lans {
@@ -122,7 +126,11 @@ pub(crate) fn delete_project(state: &mut State, name: &ProjectName) -> Outcome {
     state.check_project(name)?;
 
     let vms = state.vms_of_project(name.as_str(), None);
-    let volumes = state.storage.volumes.values().map(|it| &it.definition.name);
+    let volumes = state
+        .storage
+        .volumes
+        .values()
+        .map(|volume| &volume.definition.name);
     let volumes = volumes.filter(|volume| volume.project() == name.as_str());
     let images = state.teams.image_projects.iter();
     let images = images.filter(|(_, projects)| projects.contains(name));

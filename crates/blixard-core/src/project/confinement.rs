@@ -147,7 +147,11 @@ pub(crate) fn complete_in_project(state: &State, definition: &mut VmDefinition) 
 pub(crate) fn check_confinement(state: &State, definition: &VmDefinition) -> Checked {
     let project = definition.name.project();
     state.check_project(&definition.name.project_name())?;
-    if let Some(other) = definition.volumes.iter().find(|it| it.project() != project) {
+    if let Some(other) = definition
+        .volumes
+        .iter()
+        .find(|volume| volume.project() != project)
+    {
         return Err(Rejection::UnknownVolume(other.clone()));
     }
     match state.restricted_project(project) {

@@ -28,7 +28,7 @@ impl ProjectUse {
         for volume in definition
             .volumes
             .iter()
-            .filter_map(|it| detached.remove(it))
+            .filter_map(|name| detached.remove(name))
         {
             disk_mib += volume.size.0;
             replicas = replicas.max(volume.replicas);
@@ -79,9 +79,13 @@ fn volume_definitions<'a>(
     state: &'a State,
     is_selected: impl Fn(&VolumeName) -> bool,
 ) -> Volumes<'a> {
-    let all = state.storage.volumes.values().map(|it| &it.definition);
-    all.filter(|it| is_selected(&it.name))
-        .map(|it| (&it.name, it))
+    let all = state
+        .storage
+        .volumes
+        .values()
+        .map(|volume| &volume.definition);
+    all.filter(|volume| is_selected(&volume.name))
+        .map(|volume| (&volume.name, volume))
         .collect()
 }
 
@@ -131,7 +135,12 @@ pub(crate) fn check_policy_quota(state: &State, project: &str, policies: &Polici
 }
 
 fn check_quota(state: &State, name: &str, planned: Planned<'_>) -> Checked {
-    let Some(project) = state.teams.projects.get(name).filter(|it| it.has_quota()) else {
+    let Some(project) = state
+        .teams
+        .projects
+        .get(name)
+        .filter(|project| project.has_quota())
+    else {
         return Ok(());
     };
     let before = limited_sums(project, state.project_use(name));
@@ -175,7 +184,7 @@ fn limited_sums(project: &Project, used: ProjectUse) -> [LimitedSum; 4] {
     };
     let size = |sum, limit: Option<Mebibytes>, unit, flag| LimitedSum {
         sum,
-        limit: limit.map(|it| it.0),
+        limit: limit.map(|limit| limit.0),
         unit,
         flag,
         text: |mib| Mebibytes(mib).to_string(),

@@ -33,7 +33,7 @@ impl State {
                 self.storage
                     .volumes
                     .get(&disk.id)
-                    .is_none_or(|it| !self.is_detaching(it))
+                    .is_none_or(|volume| !self.is_detaching(volume))
             });
         }
         Some(group).filter(|group| !group.disks.is_empty())

@@ -38,7 +38,8 @@ impl State {
         match self.teams.keys.get(&key) {
             _ if is_permanent => Ok(()),
             Some(known) => {
-                let is_kept = |it: &&RoleGrant| it.rule.is_some() || it.project != grant.project;
+                let is_kept =
+                    |held: &&RoleGrant| held.rule.is_some() || held.project != grant.project;
                 let count = known.grants.iter().filter(is_kept).count() + 1;
                 limits::at_most("grants of one key", count, GRANTS_PER_KEY_MAX)
             }
@@ -106,7 +107,7 @@ pub(super) fn grant_role(
     name.clone_into(&mut known.name);
     known
         .grants
-        .retain(|it| it.rule.is_some() || it.project != grant.project);
+        .retain(|held| held.rule.is_some() || held.project != grant.project);
     known.grants.push(grant.clone());
     if grant.project.is_none() {
         state.clients.remove(&key);
@@ -138,7 +139,7 @@ pub(super) fn revoke_role(
     project: Option<&ProjectName>,
 ) -> Outcome {
     let grants = state.grants_of(key);
-    if !grants.iter().any(|it| it.project.as_ref() == project) {
+    if !grants.iter().any(|held| held.project.as_ref() == project) {
         return Err(Rejection::UnknownClient);
     }
     if project.is_none() {
@@ -156,10 +157,11 @@ pub(super) fn set_provider(state: &mut State, provider: Option<&IdentityProvider
         provider.check()?;
     }
     let rules = state.teams.rules.clone();
-    let issuer = provider.map(|it| &it.issuer);
+    let issuer = provider.map(|provider| &provider.issuer);
     state.retain_grants(|identity, grant| {
         let rule = grant.rule.and_then(|id| rules.get(&id));
-        rule.is_none_or(|rule| rule.issuer.is_some()) || identity.map(|it| &it.issuer) == issuer
+        rule.is_none_or(|rule| rule.issuer.is_some())
+            || identity.map(|identity| &identity.issuer) == issuer
     });
     state.teams.provider = provider.cloned();
     Ok(Answer::Done)
@@ -187,7 +189,10 @@ pub(super) fn grants_for(state: &State, sign_in: &SignIn, at: UnixMs) -> Vec<Rol
         let Some(rule) = state.teams.rules.get(id) else {
             continue;
         };
-        let issuer = rule.issuer.as_ref().or(provider.map(|it| &it.issuer));
+        let issuer = rule
+            .issuer
+            .as_ref()
+            .or(provider.map(|provider| &provider.issuer));
         if issuer == Some(&sign_in.identity.issuer) {
             grants.push(RoleGrant {
                 role: rule.role,
@@ -223,14 +228,17 @@ pub(super) fn sign_in(state: &mut State, sign_in: &SignIn, at: UnixMs) -> Outcom
     }
 
     let known = state.teams.keys.get(key);
-    let of_admins = known.iter().flat_map(|it| &it.grants);
-    grants.extend(of_admins.filter(|it| it.rule.is_none()).cloned());
+    let of_admins = known.iter().flat_map(|known| &known.grants);
+    grants.extend(of_admins.filter(|grant| grant.rule.is_none()).cloned());
     limits::at_most("grants of one key", grants.len(), GRANTS_PER_KEY_MAX)?;
     if known.is_none() {
         check_room_for_key(state)?;
     }
 
-    let has_own_name = state.grants_of(*key).iter().any(|it| it.rule.is_none());
+    let has_own_name = state
+        .grants_of(*key)
+        .iter()
+        .any(|grant| grant.rule.is_none());
     if ends_earlier_roles {
         end_roles_without_reason(state, sign_in);
     }

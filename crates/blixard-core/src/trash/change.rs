@@ -97,7 +97,11 @@ fn add_restored_vm(
     node: NodeId,
     at: UnixMs,
 ) -> Result<Vec<DiskId>, Rejection> {
-    let names: BTreeSet<_> = owner.snapshots.iter().map(|it| &it.name).collect();
+    let names: BTreeSet<_> = owner
+        .snapshots
+        .iter()
+        .map(|snapshot| &snapshot.name)
+        .collect();
     at_most("snapshots", names.len(), limits::SNAPSHOTS_PER_VM_MAX)?;
     if names.len() != owner.snapshots.len() {
         return Err(TrashRefusal::SnapshotNamedTwice.into());
@@ -154,7 +158,7 @@ fn add_restored_volume(
         .storage
         .volumes
         .entry(id)
-        .and_modify(|it| it.is_made = true);
+        .and_modify(|volume| volume.is_made = true);
     Ok(vec![id])
 }
 
@@ -199,7 +203,7 @@ fn leave_present_disks(
         .moves
         .active
         .get(&id)
-        .is_some_and(|it| it.is_committed());
+        .is_some_and(|migration| migration.is_committed());
     if is_here || !is_committed {
         state.check_not_moving(id)?;
     }
@@ -273,12 +277,12 @@ pub(crate) fn trash_operation(state: &State, change: &TrashChange) -> (AuditOper
         }
         TrashChange::PurgeVolume(id) => format!("delete volume {} purge", name_of(*id)),
         TrashChange::Empty(name) => format!("trash empty {}", name.as_deref().unwrap_or("all")),
-        TrashChange::Restore(it) => {
-            let name = restored_name(state, it);
-            let name = name.map_or(it.disk.to_string(), |name| name.to_string());
+        TrashChange::Restore(restore) => {
+            let name = restored_name(state, restore);
+            let name = name.map_or(restore.disk.to_string(), |name| name.to_string());
             format!(
                 "trash restore {name} entry={} node={}",
-                it.entry.id, it.entry.node
+                restore.entry.id, restore.entry.node
             )
         }
     };

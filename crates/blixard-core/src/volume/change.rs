@@ -364,8 +364,8 @@ pub(crate) fn report_arrival(
     let is_whole = state
         .replica(id, promotion.node)
         .is_some_and(Replica::is_whole);
-    let Some(group) =
-        group.filter(|_| is_whole && volume(state, id).is_ok_and(|it| it.releases == releases))
+    let Some(group) = group
+        .filter(|_| is_whole && volume(state, id).is_ok_and(|volume| volume.releases == releases))
     else {
         return Err(VolumeRefusal::NotMoving {
             disk: id,

@@ -170,16 +170,19 @@ pub(super) fn choose(
         None => true,
     });
     let best = fitting.min_by_key(|entry| {
-        let variant = entry.platform.as_ref().map(|it| it.variant.as_str());
+        let variant = entry
+            .platform
+            .as_ref()
+            .map(|platform| platform.variant.as_str());
         (variant.is_none(), variant)
     });
 
     best.ok_or_else(|| {
         // Attestations have the platform unknown/unknown.
-        let platforms = entries.iter().filter_map(|it| it.platform.as_ref());
+        let platforms = entries.iter().filter_map(|entry| entry.platform.as_ref());
         let names = platforms
-            .filter(|it| it.os != "unknown")
-            .map(|it| format!("{:.20}/{:.20}", it.os, it.architecture));
+            .filter(|platform| platform.os != "unknown")
+            .map(|platform| format!("{:.20}/{:.20}", platform.os, platform.architecture));
         let names = BTreeSet::from_iter(names);
         let names = Vec::from_iter(names.into_iter().take(SHOWN_PLATFORMS_MAX));
         unusable(format!(

@@ -117,7 +117,11 @@ impl RemoteImage {
             let file = download::fetch(&self.repository.downloader, &remote).await?;
             files.insert(layer.digest.clone(), file);
         }
-        let order = self.layers.iter().map(|it| it.digest.clone()).collect();
+        let order = self
+            .layers
+            .iter()
+            .map(|layer| layer.digest.clone())
+            .collect();
         Ok(Layers { order, files })
     }
 }
@@ -177,7 +181,7 @@ impl Repository {
         let remote = self.remote(&path)?;
         let file = self.downloader.path_of("manifests", &remote.address)?;
         if let Ok(known) = fs::read(&file)
-            && digest.is_none_or(|it| *it == Digest::of(&known))
+            && digest.is_none_or(|digest| *digest == Digest::of(&known))
             && self.present_digest(&remote).await == Some(Digest::of(&known))
         {
             return Ok(known);
@@ -223,6 +227,8 @@ async fn has_tls(http: &Http, registry: &Address) -> bool {
     let Err(error) = http.get(registry, &[]).await else {
         return true;
     };
-    let cause = error.downcast_ref::<RequestError>().map(|it| it.cause);
+    let cause = error
+        .downcast_ref::<RequestError>()
+        .map(|error| error.cause);
     cause != Some(Cause::Other)
 }

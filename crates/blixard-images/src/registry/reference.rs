@@ -55,7 +55,7 @@ fn is_tag(text: &str) -> bool {
 fn is_file_name(text: &str) -> bool {
     let name = text.rsplit('/').next().unwrap_or_default();
     let ending = text.rsplit('.').next().unwrap_or_default().to_lowercase();
-    !name.contains(':') && FILE_ENDINGS.split(' ').any(|it| it == ending)
+    !name.contains(':') && FILE_ENDINGS.split(' ').any(|known| known == ending)
 }
 
 impl Reference {
@@ -112,7 +112,7 @@ impl Reference {
             _ => &self.registry,
         };
         let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
-        host == "localhost" || address.is_ok_and(|it| it.is_loopback())
+        host == "localhost" || address.is_ok_and(|address| address.is_loopback())
     }
 
     pub(super) fn repository(&self) -> &str {

@@ -77,7 +77,11 @@ impl Session {
     ) -> anyhow::Result<DownloadResponse> {
         let with_login = || {
             let mut headers = headers.to_vec();
-            headers.extend(self.authorization().clone().map(|it| (AUTHORIZATION, it)));
+            headers.extend(
+                self.authorization()
+                    .clone()
+                    .map(|value| (AUTHORIZATION, value)),
+            );
             headers
         };
         let error = match http.send(method, address, &with_login()).await {
@@ -86,7 +90,9 @@ impl Session {
         };
 
         let refusal = error.downcast_ref::<RequestError>();
-        let challenges = refusal.map(|it| it.challenges.clone()).unwrap_or_default();
+        let challenges = refusal
+            .map(|refusal| refusal.challenges.clone())
+            .unwrap_or_default();
         let Some(authorization) = self.log_in(http, address, &challenges).await? else {
             return Err(error);
         };
@@ -106,11 +112,16 @@ impl Session {
         }
         let find_login = || logins::find(&self.downloader, &self.registry);
         let login = self.login.get_or_init(find_login).await.as_ref();
-        let Some(parameters) = challenges.iter().find_map(|it| bearer_parameters(it)) else {
+        let Some(parameters) = challenges
+            .iter()
+            .find_map(|challenge| bearer_parameters(challenge))
+        else {
             return Ok(login.and_then(basic));
         };
 
-        let realm = parameters.get("realm").and_then(|it| registry.join(it));
+        let realm = parameters
+            .get("realm")
+            .and_then(|realm| registry.join(realm));
         let realm = realm.context("the registry names no server for its tokens")?;
         ensure!(
             realm.url().scheme() == "https" || registry.url().scheme() != "https",
@@ -141,7 +152,7 @@ impl Session {
         // The scope of a challenge could ask for more than this pull needs.
         let scope = format!("repository:{}:pull", self.repository);
         let mut fields = vec![("scope", scope.as_str())];
-        fields.extend(service.map(|it| ("service", it)));
+        fields.extend(service.map(|service| ("service", service)));
 
         let mut answer = if let Some(DockerCredential::IdentityToken(token)) = login {
             fields.extend([
@@ -154,19 +165,24 @@ impl Session {
                 .finish();
             http.post(realm, form).await?
         } else {
-            let headers = Vec::from_iter(login.and_then(basic).map(|it| (AUTHORIZATION, it)));
+            let headers = Vec::from_iter(login.and_then(basic).map(|value| (AUTHORIZATION, value)));
             http.get(&realm.with_query(&fields), &headers).await?
         };
 
         // The error of the decoder could show the token.
         let decoded = serde_json::from_slice::<TokenAnswer>(&answer.small_content().await?).ok();
-        let token = decoded.and_then(|it| it.token.filter(|it| !it.is_empty()).or(it.access_token));
+        let token = decoded.and_then(|answer| {
+            let token = answer.token.filter(|token| !token.is_empty());
+            token.or(answer.access_token)
+        });
         token.context("the answer has no token")
     }
 }
 
 fn is_refusal(error: &anyhow::Error) -> bool {
-    let cause = error.downcast_ref::<RequestError>().map(|it| it.cause);
+    let cause = error
+        .downcast_ref::<RequestError>()
+        .map(|error| error.cause);
     matches!(cause, Some(Cause::Status(status)) if matches!(status.as_u16(), 400 | 401 | 403))
 }
 

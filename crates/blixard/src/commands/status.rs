@@ -92,11 +92,11 @@ fn text(
     facts.row([&"quorum", &view.margin]);
     facts.row([&"nodes", &nodes_text(view)]);
     if !cordons.is_empty() {
-        let each = cordons.iter().map(|it| {
+        let each = cordons.iter().map(|cordon| {
             format!(
                 "node {}{}",
-                it.node,
-                if it.is_draining { " (drain)" } else { "" }
+                cordon.node,
+                if cordon.is_draining { " (drain)" } else { "" }
             )
         });
         facts.row([&"cordoned", &output::list(each)]);

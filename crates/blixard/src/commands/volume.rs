@@ -182,9 +182,9 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             )
         }
         Verb::List(output) => output.show(
-            &listing::sorted(client.volumes().await?, |it| it.name.as_str()),
+            &listing::sorted(client.volumes().await?, |volume| volume.name.as_str()),
             |all| table(all),
-            |all| all.iter().map(|it| it.name.clone()).collect(),
+            |all| all.iter().map(|volume| volume.name.clone()).collect(),
         ),
         Verb::Move {
             volume,
@@ -291,7 +291,7 @@ pub(super) async fn create(
     request.size = size_mib.map(Mebibytes);
     request.image = image;
     request.replicas = replicas;
-    request.pool = pool.filter(|it| !it.is_default());
+    request.pool = pool.filter(|pool| !pool.is_default());
     request.only_new = true;
     client.put_volume(name, &request).await
 }
@@ -387,7 +387,7 @@ async fn attach(
     edit(client, vm, |definition| {
         definition
             .volumes
-            .extend(Some(name.clone()).filter(|it| !definition.volumes.contains(it)));
+            .extend(Some(name.clone()).filter(|volume| !definition.volumes.contains(volume)));
         Ok(())
     })
     .await?;
@@ -512,7 +512,7 @@ async fn move_to_pool(
         view.pool
             .moves
             .iter()
-            .find(|it| Some(it.node) == view.node)
+            .find(|location| Some(location.node) == view.node)
             .cloned()
     };
 

@@ -6,10 +6,10 @@ use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
 use std::process::Stdio;
 
+use blixard_lab::KillOnDrop;
 use serde_json::{Value, json};
 
 use crate::node_downloads::operations;
-use crate::program::Running;
 use crate::proxy::Program;
 use crate::test_node::{CommandResult, Exit, Node, TestEnv, eventually};
 
@@ -76,7 +76,7 @@ fn an_import_goes_on_after_its_client_is_killed() {
     describe_vm(&env);
 
     let mut command = env.command(&["vm", "import", "100.conf"]);
-    let client = Running(command.stderr(Stdio::null()).spawn().unwrap());
+    let client = KillOnDrop(command.stderr(Stdio::null()).spawn().unwrap());
     eventually("the VM", || (names(&env, "vm") == "mail").then_some(()));
     drop(client);
 

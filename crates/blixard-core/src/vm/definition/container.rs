@@ -72,7 +72,9 @@ impl ContainerSettings {
 
     /// Names each mounted volume without its project, and removes the mounts of the volumes that have left the VM.
     pub(crate) fn complete(&mut self, volumes_before: &[VolumeName], volumes: &[VolumeName]) {
-        let has = |list: &[VolumeName], name: &VolumeName| list.iter().any(|it| it.base() == *name);
+        let has = |list: &[VolumeName], name: &VolumeName| {
+            list.iter().any(|listed| listed.base() == *name)
+        };
         self.mounts = std::mem::take(&mut self.mounts)
             .into_iter()
             .map(|(name, path)| (name.base(), path))
@@ -103,7 +105,10 @@ impl ContainerSettings {
             WORKLOAD_BYTES_MAX,
         )?;
 
-        let has_command = self.command.as_ref().is_some_and(|it| !it.is_empty());
+        let has_command = self
+            .command
+            .as_ref()
+            .is_some_and(|command| !command.is_empty());
         if self.entrypoint.as_ref().is_some_and(Vec::is_empty) && !has_command {
             return Err(VmRefusal::EntrypointNeedsCommand.into());
         }
@@ -126,7 +131,7 @@ impl ContainerSettings {
         let mut taken = BTreeSet::new();
         for (volume, path) in &self.mounts {
             check_folder(path)?;
-            let parts = Vec::from_iter(path.split('/').filter(|it| !matches!(*it, "" | ".")));
+            let parts = Vec::from_iter(path.split('/').filter(|part| !matches!(*part, "" | ".")));
             let is_of_system = |part: &&str| matches!(*part, "proc" | "sys" | "dev" | ".blixard");
             if parts.contains(&"..") || parts.first().is_none_or(is_of_system) {
                 return Err(VmRefusal::MountIsReserved {

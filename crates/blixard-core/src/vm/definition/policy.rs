@@ -118,9 +118,9 @@ impl Policy {
         match setting {
             PolicySetting::Ha => self.ha.then(|| "on".to_owned()),
             PolicySetting::Replicas => (self.replicas > 0).then(|| self.replicas.to_string()),
-            PolicySetting::Rpo => self.rpo.map(|it| it.to_string()),
+            PolicySetting::Rpo => self.rpo.map(|rpo| rpo.to_string()),
             PolicySetting::Backup => self.backup.as_ref().map(ToString::to_string),
-            PolicySetting::Snapshots => self.snapshots.map(|it| it.to_string()),
+            PolicySetting::Snapshots => self.snapshots.map(|schedule| schedule.to_string()),
         }
     }
 
@@ -136,7 +136,10 @@ impl Policy {
     pub(crate) fn check(&self) -> Checked {
         limits::labels(&self.labels)?;
         limits::at_most("replicas", self.replicas.into(), limits::REPLICAS_MAX)?;
-        if !PolicySetting::ALL.into_iter().any(|it| self.gives(it)) {
+        if !PolicySetting::ALL
+            .into_iter()
+            .any(|setting| self.gives(setting))
+        {
             return Err(VmRefusal::PolicyGivesNothing {
                 policy: self.name.to_string(),
             }

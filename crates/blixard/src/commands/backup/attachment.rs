@@ -162,7 +162,7 @@ impl Detach {
             client.detach_point(vm, *point).await?;
         }
 
-        let is_waiting = |it: &AttachmentView| it.state == AttachmentState::Detaching;
+        let is_waiting = |view: &AttachmentView| view.state == AttachmentState::Detaching;
         let ids = output::list(&points);
         let read = async || client.attachments(vm).await;
         let text = match wait_for_attachments(read, is_waiting, "its node keeps trying").await {
@@ -205,7 +205,7 @@ pub(super) async fn list(client: &Client, vm: &VmName, output: Output) -> anyhow
         table.render()
     };
     output.show(&views, table, |views| {
-        views.iter().map(|it| it.id).collect()
+        views.iter().map(|view| view.id).collect()
     })
 }
 
@@ -227,7 +227,7 @@ mod tests {
             ("before-upgrade", None),
         ] {
             let time = latest_time(text, now).map(blixard_runtime::clock::system_time);
-            let time = time.map(|it| humantime::format_rfc3339_millis(it).to_string());
+            let time = time.map(|time| humantime::format_rfc3339_millis(time).to_string());
             assert_eq!(time.as_deref(), expected, "{text}");
         }
     }

@@ -55,7 +55,7 @@ impl ContainerFlags {
         settings.env.extend(variables.clone());
         if let Some(program) = &self.entrypoint {
             // As under Docker, an empty one leaves only the command.
-            let words = Some(program.clone()).filter(|it| !it.is_empty());
+            let words = Some(program.clone()).filter(|program| !program.is_empty());
             settings.entrypoint = Some(Vec::from_iter(words));
         }
         settings.workdir = self.workdir.clone().or(settings.workdir.take());
@@ -120,11 +120,13 @@ impl FromStr for VolumeArgument {
                 "a guest cannot use a folder of a host: use a volume, and fill it with `blixard vm cp`".to_owned(),
             );
         }
-        if folder.is_some_and(|it| !it.starts_with('/') || it.contains(':')) {
+        if folder.is_some_and(|folder| !folder.starts_with('/') || folder.contains(':')) {
             return Err("expected VOLUME or VOLUME:/FOLDER, without options".to_owned());
         }
         Ok(Self {
-            name: name.parse::<VolumeName>().map_err(|it| it.to_string())?,
+            name: name
+                .parse::<VolumeName>()
+                .map_err(|error| error.to_string())?,
             folder: folder.map(str::to_owned),
         })
     }

@@ -232,8 +232,12 @@ pub(super) fn status(
             .options
             .protection
             .as_ref()
-            .is_some_and(|it| it.is_protected)
-        && view.options.replicas.iter().any(|it| it.state.is_whole())
+            .is_some_and(|protection| protection.is_protected)
+        && view
+            .options
+            .replicas
+            .iter()
+            .any(|replica| replica.state.is_whole())
     {
         table.row([
             &"next",
@@ -322,7 +326,7 @@ pub(crate) fn details(view: &VmView) -> Table {
 fn published(view: &VmView) -> String {
     view.options.network.as_ref().map_or_else(
         || output::list(&view.publish),
-        |card| output::list(card.publish.iter().map(|it| hosts::in_publication(it))),
+        |card| output::list(card.publish.iter().map(|port| hosts::in_publication(port))),
     )
 }
 
@@ -362,19 +366,22 @@ fn optional_rows(table: &mut Table, view: &VmView) {
         .as_ref()
         .map(|card| card.address.to_string());
     let reported = view.guest.iter().flat_map(|guest| &guest.addresses);
-    let addresses = output::list(reported.filter(|it| Some(it.to_string()) != private));
-    let volume = |it: &VolumeView| {
+    let addresses = output::list(reported.filter(|address| Some(address.to_string()) != private));
+    let volume = |volume: &VolumeView| {
         format!(
             "{} ({}, {})",
-            it.name,
-            output::mebibytes(it.size_mib),
-            it.state
+            volume.name,
+            output::mebibytes(volume.size_mib),
+            volume.state
         )
     };
-    let protection = options.protection.as_ref().map(|it| match &it.gap {
-        Some(gap) => format!("at risk: {}; {}", gap.reason, gap.advice),
-        None => "active".to_owned(),
-    });
+    let protection = options
+        .protection
+        .as_ref()
+        .map(|protection| match &protection.gap {
+            Some(gap) => format!("at risk: {}; {}", gap.reason, gap.advice),
+            None => "active".to_owned(),
+        });
     let card = options.network.as_ref();
     let allowed = card
         .filter(|card| card.isolate)
@@ -382,12 +389,12 @@ fn optional_rows(table: &mut Table, view: &VmView) {
             [] => "from all VMs".to_owned(),
             rules => format!("except {}", rules.join(", ")),
         });
-    let lans = options.lans.iter().map(|it| {
+    let lans = options.lans.iter().map(|lan| {
         format!(
             "{} ({}, {})",
-            it.network,
-            it.ip.as_deref().unwrap_or("dhcp"),
-            it.mac
+            lan.network,
+            lan.ip.as_deref().unwrap_or("dhcp"),
+            lan.mac
         )
     });
     for (name, value) in [
@@ -402,7 +409,7 @@ fn optional_rows(table: &mut Table, view: &VmView) {
         (
             "outbound",
             card.map(|card| card.outbound.clone())
-                .filter(|it| it != "all")
+                .filter(|project| project != "all")
                 .unwrap_or_default(),
         ),
         ("description", options.description.clone()),
@@ -528,21 +535,24 @@ pub(crate) fn table(vms: &[VmView], usage: &Usage) -> Table {
             &vm.name,
             &state(vm),
             &hosts::names(&vm.node),
-            &vm.options
-                .protection
-                .as_ref()
-                .map_or("", |it| if it.is_protected { "active" } else { "at risk" }),
+            &vm.options.protection.as_ref().map_or("", |protection| {
+                if protection.is_protected {
+                    "active"
+                } else {
+                    "at risk"
+                }
+            }),
             &vm.image,
             &vm.vcpus,
             &used
-                .and_then(|it| it.cpu_permille)
+                .and_then(|usage| usage.cpu_permille)
                 .map_or_else(String::new, |permille| format!("{}%", (permille + 5) / 10)),
             &output::mebibytes(vm.memory_mib),
             &used
-                .and_then(|it| it.memory_bytes)
+                .and_then(|usage| usage.memory_bytes)
                 .map_or_else(String::new, output::bytes),
             &disk_text(vm),
-            &used.map_or_else(String::new, |it| output::bytes(it.disk_bytes)),
+            &used.map_or_else(String::new, |usage| output::bytes(usage.disk_bytes)),
             &published(vm),
             &output::age(vm.created_at),
             &address(vm).unwrap_or_default(),
