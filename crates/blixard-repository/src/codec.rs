@@ -2,7 +2,7 @@
 //! cannot test whether a VM has a known content.
 #![allow(
     deprecated,
-    reason = "the `age` of distributions reads keys of X25519, but not yet the post-quantum ones"
+    reason = "the crate deprecates keys of X25519; the `age` of distributions reads those, but not yet the post-quantum ones"
 )]
 
 use std::io::{self, Read, Write};
@@ -14,8 +14,9 @@ use blake3::Hash;
 use crate::compression::{compress, decompress};
 use crate::damaged;
 
-/// Upper bound of the length of an `age` header, and the part by which `age` makes content longer.
+/// Upper bound of the length of an `age` header.
 const HEADER_BYTES_MAX: usize = 1024;
+/// `age` adds a tag of 16 bytes to each 64 KiB, which is one byte in this many.
 const TAGS_DIVISOR: usize = 4096;
 /// Beginning of an identity of `age`.
 const KEY_PREFIX: &str = "AGE-SECRET-KEY-1";

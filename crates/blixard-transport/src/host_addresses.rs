@@ -14,12 +14,20 @@ use super::path::devices_with_router;
 /// Longest delay until a changed address is noticed that the endpoint does not list.
 const READ_EVERY: Duration = Duration::from_secs(5);
 
+/// Addresses of this host, each with true if its interface leads to a router.
 type Interfaces = BTreeMap<IpAddr, bool>;
 
-/// The last result of [`interfaces`], which takes long on hosts with many interfaces or routes. It is stored with its
-/// time and the addresses that the endpoint knew then.
+/// The last result of [`interfaces`], which takes long on hosts with many interfaces or routes.
 #[derive(Debug, Default)]
-pub(super) struct Recent(Mutex<Option<(Instant, Vec<SocketAddr>, Interfaces)>>);
+pub(super) struct Recent(Mutex<Option<Reading>>);
+
+#[derive(Debug)]
+struct Reading {
+    at: Instant,
+    /// Addresses that the endpoint knew at that time.
+    found: Vec<SocketAddr>,
+    interfaces: Interfaces,
+}
 
 impl Recent {
     /// Returns the interfaces. Calls `read` if the endpoint has `found` other addresses, or the last result is old.
@@ -30,18 +38,20 @@ impl Recent {
         read: impl FnOnce() -> Interfaces,
     ) -> Interfaces {
         let mut last = self.0.lock();
-        last.take_if(|(at, known, _)| {
-            known != found || now.saturating_duration_since(*at) >= READ_EVERY
+        last.take_if(|reading| {
+            reading.found != found || now.saturating_duration_since(reading.at) >= READ_EVERY
         });
-        last.get_or_insert_with(|| (now, found.to_vec(), read()))
-            .2
-            .clone()
+        let reading = last.get_or_insert_with(|| Reading {
+            at: now,
+            found: found.to_vec(),
+            interfaces: read(),
+        });
+        reading.interfaces.clone()
     }
 }
 
-/// Returns the current addresses, each with true when its interface leads to a router. Skips addresses that cannot be
-/// read.
-pub(super) fn interfaces() -> BTreeMap<IpAddr, bool> {
+/// Returns the current addresses. Skips addresses that cannot be read.
+pub(super) fn interfaces() -> Interfaces {
     let devices = devices_with_router();
     let addresses = getifaddrs()
         .inspect_err(|error| tracing::debug!(%error, "failed to read the addresses of this host"));
@@ -67,7 +77,7 @@ pub(super) fn usable(
     found: Vec<SocketAddr>,
     bound: Vec<SocketAddr>,
     outside: &BTreeSet<SocketAddr>,
-    interfaces: &BTreeMap<IpAddr, bool>,
+    interfaces: &Interfaces,
 ) -> Vec<SocketAddr> {
     let mut addresses = found;
     addresses.extend(unique_local(interfaces, &bound));
@@ -85,7 +95,7 @@ pub(super) fn usable(
 
 /// Returns the unique local IPv6 addresses of a socket that is bound to all addresses. iroh leaves them out when
 /// there are others, but some networks have no other common addresses.
-fn unique_local(interfaces: &BTreeMap<IpAddr, bool>, bound: &[SocketAddr]) -> Vec<SocketAddr> {
+fn unique_local(interfaces: &Interfaces, bound: &[SocketAddr]) -> Vec<SocketAddr> {
     let open = bound
         .iter()
         .filter(|bound| bound.is_ipv6() && bound.ip().is_unspecified() && bound.port() != 0);
@@ -99,7 +109,7 @@ fn unique_local(interfaces: &BTreeMap<IpAddr, bool>, bound: &[SocketAddr]) -> Ve
 
 /// Sorts the addresses that most hosts can reach to the front, because only a limited number is announced: first
 /// public ones, then those of interfaces with a router. Addresses of container bridges come last.
-pub(super) fn sort_by_reach(addresses: &mut [SocketAddr], interfaces: &BTreeMap<IpAddr, bool>) {
+pub(super) fn sort_by_reach(addresses: &mut [SocketAddr], interfaces: &Interfaces) {
     addresses.sort_by_key(|address| {
         let ip = address.ip();
         (is_private(ip), interfaces.get(&ip) != Some(&true), *address)
@@ -164,10 +174,10 @@ mod tests {
         ]
         .map(|text| text.parse().unwrap());
         sort_by_reach(&mut addresses, &BTreeMap::new());
-        let public: Vec<bool> = addresses
+        let are_private: Vec<bool> = addresses
             .iter()
             .map(|address| is_private(address.ip()))
             .collect();
-        assert_eq!(public, [false, false, true, true]);
+        assert_eq!(are_private, [false, false, true, true]);
     }
 }

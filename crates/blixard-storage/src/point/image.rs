@@ -1,4 +1,5 @@
-//! Finds the image on which a restore writes the root disk. The point of a container may be from before an update.
+//! Finds the image on which a restore writes the root disk. A container's snapshot or backup may be from before an
+//! update, and then needs the earlier image.
 
 use std::io;
 use std::sync::Arc;
@@ -17,15 +18,16 @@ pub(super) async fn choose(context: &Arc<Context>, vm: VmId, job: &Job) -> io::R
     let JobKind::Restore(source) = &job.task else {
         return Ok(record.image());
     };
-    let recorded = raft.read(|state| state.image_of_restore(&record));
+    let image_in_state = raft.read(|state| state.image_of_restore(&record));
+    // Only an update changes an image, and only a cluster with stamps can record another image for a restore.
     if !raft.read(|state| state.has_stamps() && state.is_container(&record)) {
-        return Ok(recorded);
+        return Ok(image_in_state);
     }
 
     let source = source.clone();
-    let needed = context.blocking(move |context| image_of_source(context, &source, recorded));
+    let needed = context.blocking(move |context| image_of_source(context, &source, image_in_state));
     let image = needed.await?;
-    if image != recorded {
+    if image != image_in_state {
         raft.read(|state| state.check_can_use_image(&record, image))
             .map_err(|reason| io::Error::new(io::ErrorKind::InvalidInput, reason))?;
         let work = job.id;
@@ -40,11 +42,11 @@ pub(super) async fn choose(context: &Arc<Context>, vm: VmId, job: &Job) -> io::R
     Ok(image)
 }
 
-/// Returns the image below the root disk of a source. `recorded` is the one that the state has for the job. It blocks.
+/// Returns the image below the root disk of a source. `image_in_state` is the one that the state has for the job. It blocks.
 fn image_of_source(
     context: &Context,
     source: &RestoreSource,
-    recorded: ImageId,
+    image_in_state: ImageId,
 ) -> io::Result<ImageId> {
     let raft = &context.raft;
     let manifest = match source {
@@ -58,10 +60,10 @@ fn image_of_source(
             let image = raft.read(|state| Some(state.vms.get(original)?.image()));
             return image.ok_or_else(deleted);
         }
-        _ => return Ok(recorded),
+        _ => return Ok(image_in_state),
     };
 
-    let image = raft.read(|state| image_with_content(state, &manifest.vm, recorded));
+    let image = raft.read(|state| image_with_content(state, &manifest.vm, image_in_state));
     image.ok_or_else(|| {
         let text = "the image of the point was deleted: import that image again";
         io::Error::new(io::ErrorKind::InvalidInput, text)

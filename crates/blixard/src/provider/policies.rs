@@ -7,8 +7,8 @@ use serde_json::json;
 use super::resources::{Json, check_sees, decode, existing, fields_of, joined};
 use crate::support::retry::patiently;
 
-/// Returns the full name of a stored policy, with a client in its project. It stays there when the provider gets
-/// another project.
+/// Returns the full name of a stored policy, with a client in its project. The policy stays in that project when the
+/// provider gets another one.
 async fn locate(client: &Client, stored: &Json) -> anyhow::Result<(Client, PolicyName)> {
     let name = match decode::<Option<PolicyName>>(&stored["id"])? {
         Some(name) => name,
@@ -27,6 +27,7 @@ pub(super) async fn read(client: &Client, stored: &Json) -> anyhow::Result<Optio
     let (client, name) = locate(client, stored).await?;
     let found = existing(patiently(&client, async |client| client.policy(&name).await).await)?;
     if found.is_none() {
+        // A key without access to the project finds no policy either. That must not count as a deletion.
         check_sees(&client, name.project()).await?;
     }
     Ok(found.map(|view| fields(&view, &stored["name"])))
@@ -50,5 +51,7 @@ pub(super) async fn write(
 pub(super) async fn delete(client: &Client, stored: &Json) -> anyhow::Result<()> {
     let (client, name) = locate(client, stored).await?;
     let deleted = patiently(&client, async |client| client.delete_policy(&name).await).await;
-    Ok(existing(deleted).map(drop)?)
+    // A policy that is gone already is no error.
+    existing(deleted)?;
+    Ok(())
 }

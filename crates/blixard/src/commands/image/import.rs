@@ -356,7 +356,7 @@ async fn show(client: &Client, image: ImageView, import: &Import) -> anyhow::Res
                     .with_context(|| format!("image {} is imported; compare it", image.name))?,
             ),
         },
-        // A failed comparison is reported only if the user asked for one.
+        // An image that cannot be compared is an error only if the user has named a base.
         Err(error) if base.is_some() => {
             return Err(error.context(format!("image {} is imported", image.name)));
         }

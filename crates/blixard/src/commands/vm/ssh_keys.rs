@@ -28,6 +28,7 @@ pub(super) fn read(value: &str) -> anyhow::Result<Vec<String>> {
     if !is_file && value == AGENT {
         return of_agent().context("ask ssh-agent for its keys");
     }
+    // The Base64 of every public key begins with `AAAA`.
     let is_text =
         !is_file && (value.contains("AAAA") || value.contains('\n') || begins_private_key(value));
     let (name, text) = if is_text {
@@ -96,7 +97,7 @@ fn of_agent() -> anyhow::Result<Vec<String>> {
     agent.read_exact(&mut length)?;
     let mut answer = vec![0; u32::from_be_bytes(length).min(AGENT_ANSWER_BYTES_MAX) as usize];
     agent.read_exact(&mut answer)?;
-    // The number of keys comes first, then each key with its comment.
+    // One byte has the type of the answer, and four have the number of keys. Each key follows with its comment.
     let Some(([IDENTITIES_ANSWER, ..], mut rest)) = answer.split_first_chunk::<5>() else {
         bail!("it refused")
     };
