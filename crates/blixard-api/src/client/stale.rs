@@ -7,7 +7,7 @@ use super::Client;
 use crate::headers::STALE_HEADER;
 
 impl Client {
-    /// Returns a client whose [`vms`](Self::VMs) and [`vm`](Self::VM) return the last known state when the queried node
+    /// Returns a client whose [`vms`](Self::vms) and [`vm`](Self::vm) return the last known state when the queried node
     /// reaches no leader. Logs, consoles, logins and tunnels always use that state then. The client calls `on_stale`
     /// with the node's number for each such response.
     #[must_use]

@@ -136,7 +136,7 @@ impl Swarm {
             assert!(self.now_ms < END_MS, "it takes for ever");
             self.remove_dead();
             self.exchange_ranges();
-            self.assignment();
+            self.assign();
             self.transfer();
             self.now_ms += STEP_MS;
         }
@@ -208,7 +208,7 @@ impl Swarm {
         }
     }
 
-    fn assignment(&mut self) {
+    fn assign(&mut self) {
         for host in self.receivers() {
             if self.is_dead(host) {
                 continue;
@@ -440,7 +440,7 @@ fn another_site_fetches_at_most_two_copies_from_afar() {
     {
         assert!(swarm.now_ms < END_MS, "it takes for ever");
         swarm.exchange_ranges();
-        swarm.assignment();
+        swarm.assign();
         let before: Vec<u64> = swarm.flows.iter().map(|flow| flow.left).collect();
         let rates = swarm.rates();
         for ((flow, left), rate) in swarm.flows.iter().zip(before).zip(rates) {

@@ -232,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_are_written_at_their_offsets_in_any_assignment() {
+    fn pieces_are_written_at_their_offsets_in_any_order() {
         // More adjacent pieces than one call takes, a gap, and a few pieces behind it.
         let offsets = (0..SLICES_MAX as u64 * 2 + 5).chain(3000..3003);
         let mut bytes: Vec<_> = offsets

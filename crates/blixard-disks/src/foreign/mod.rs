@@ -163,8 +163,8 @@ impl ForeignVm {
             let old_bus = disk.bus;
             if old_bus != new_bus {
                 changes.push(format!(
-"the bus of further disk {number}: {old_bus} becomes {new_bus}, so mount it by its UUID or label"
-));
+                    "the bus of further disk {number}: {old_bus} becomes {new_bus}, so mount it by its UUID or label"
+                ));
             }
         }
         changes

@@ -350,7 +350,7 @@ async fn each_request_requires_its_role() {
             assert_eq!(fault.kind, FaultKind::Forbidden);
             let reason =
                 format!("this needs the role {least}, and client {role} has the role {role}");
-            let advice = format!("`blixard cluster grant {id} --role {least}`");
+            let advice = format!("`blixard client grant {id} --role {least}`");
             assert!(
                 fault.message.contains(&reason) && fault.message.contains(&advice),
                 "{}",
