@@ -951,7 +951,7 @@ pub(crate) fn requests() -> Examples {
                 "POST /v1/vm-imports/6a1f0c9d2e4b8a37/vm",
                 json!({
                     "vm": { "definition": { "name": "mail", "image": "mail", "volumes": ["mail-disk1"] } },
-                    "volumes": [{ "name": "mail-disk1", "size": 64, "image": "mail-disk1" }],
+                    "volumes": [{ "name": "mail-disk1", "size": "64M", "image": "mail-disk1" }],
                 }),
             ),
         ),

@@ -176,6 +176,8 @@ mod tests {
             "PUT /v1/subnet",
             "it is rare, and `doctor` names the command when a host needs it",
         ),
+        ("POST /v1/vm-imports", VM_IMPORT),
+        ("POST /v1/vm-imports/{operation}/vm", VM_IMPORT),
         ("DELETE /v1/vms/{name}/jobs", OPERATION),
         ("DELETE /v1/vms/{name}/move", OPERATION),
         ("POST /v1/vms/{name}/unplug", OPERATION),
@@ -209,6 +211,8 @@ mod tests {
         ("DELETE /v1/shares/{share}", SHARING),
     ];
     const OPERATION: &str = "the routes of operations do the same";
+    const VM_IMPORT: &str =
+        "the command line reads the description of the VM, and converts its disks";
     const FINAL: &str = "each deletion in the dashboard can be undone";
     const SHARING: &str = "the dashboard manages one cluster, and this shares with others";
     /// Most bytes that a browser loads for the first page.

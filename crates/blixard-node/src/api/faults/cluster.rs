@@ -5,7 +5,7 @@ use blixard_core::NodeId;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ClusterFault {
-    NotFounded,
+    IsStarting,
     NoLeader,
     LeaderHasChanged,
     NotAVoter(NodeId),
@@ -20,7 +20,7 @@ pub(crate) enum ClusterFault {
 impl From<ClusterFault> for Fault {
     fn from(fault: ClusterFault) -> Self {
         match fault {
-            ClusterFault::NotFounded => {
+            ClusterFault::IsStarting => {
                 let problem = "this node is not part of a cluster yet";
                 Self::new(FaultKind::Unavailable, problem)
             }

@@ -137,7 +137,7 @@ fn examples_with_next_step() -> Vec<Example> {
             of_backup: Architecture::default(),
             of_image: Architecture::default(),
         }),
-        example(ClusterFault::NotFounded),
+        example(ClusterFault::IsStarting),
         example(ClusterFault::NoLeader),
         example(ClusterFault::LeaderHasChanged),
         example(ClusterFault::NotAVoter(NodeId(2))),
@@ -260,6 +260,7 @@ fn examples_with_next_step() -> Vec<Example> {
             recipient: name(),
         }),
         example(OperationFault::NotFound(OperationId([1; 8]))),
+        example(OperationFault::ImportsNoVm(OperationId([1; 8]))),
         example(PolicyFault::Renamed {
             in_path: name(),
             in_definition: name(),

@@ -76,7 +76,7 @@ fn cluster_view(
     applied: u64,
     has_digest: bool,
 ) -> Result<ClusterView, Fault> {
-    let cluster_id = state.cluster.ok_or(ClusterFault::NotFounded)?;
+    let cluster_id = state.cluster.ok_or(ClusterFault::IsStarting)?;
     let group = &seen.group;
     let voters_reachable = seen.reachable_voters();
 
