@@ -83,7 +83,9 @@ pub(crate) fn chunk_indexes() -> Examples {
 
 pub(crate) fn batches() -> Examples {
     let commands = commands().into_iter().map(|(_, bytes)| bytes);
-    let some = Vec::from_iter(commands.step_by(20));
+    // A file of the corpus must stay small, whichever commands a new golden file shifts into the choice.
+    let short = commands.filter(|bytes| bytes.len() <= 150);
+    let some = Vec::from_iter(short.step_by(20));
     named([
         ("empty", vec![4, 0, 0]),
         ("commands", postcard(&(4_u8, true, some))),
