@@ -364,9 +364,9 @@ pub(crate) fn report_arrival(
     let is_whole = state
         .replica(id, promotion.node)
         .is_some_and(Replica::is_whole);
-    let Some(group) = group
-        .filter(|_| is_whole && volume(state, id).is_ok_and(|volume| volume.releases == releases))
-    else {
+    let is_current = volume(state, id).is_ok_and(|volume| volume.releases == releases);
+    let is_ready = is_whole && is_current;
+    let Some(group) = group.filter(|_| is_ready) else {
         return Err(VolumeRefusal::NotMoving {
             disk: id,
             node: promotion.node,

@@ -1016,7 +1016,7 @@ fn an_image_in_eviction_is_neither_reported_nor_used() {
     let copies = |plan: &Plan| {
         plan.actions
             .iter()
-            .filter(|it| matches!(it, AgentStep::Propose(Change::ReportCopy { .. })))
+            .filter(|step| matches!(step, AgentStep::Propose(Change::ReportCopy { .. })))
             .count()
     };
     // The two other images of the pool are missing, and are reported as such.

@@ -206,7 +206,7 @@ impl World {
                 .moves
                 .active
                 .get(&id)
-                .is_some_and(|it| it.stage == MigrationStage::Stopped)
+                .is_some_and(|migration| migration.stage == MigrationStage::Stopped)
             {
                 continue;
             }
