@@ -180,6 +180,12 @@ impl Fault {
         fault.with_texts(message.into(), next_step_for(code).map(Text::from))
     }
 
+    /// Creates a fault as [`Self::new`] does, from a message that mentions hosts.
+    #[doc(hidden)]
+    pub fn about_hosts(kind: FaultKind, message: Text) -> Self {
+        Self::from_text(kind, kind.general_code(), message)
+    }
+
     /// Adds the next step, and ends the message with that step.
     #[doc(hidden)]
     #[must_use]
@@ -214,7 +220,7 @@ impl Fault {
         match &self.parts {
             // The field `message` is public, so a program may have replaced that text alone.
             Some(parts) if parts.message.to_string() == self.message => parts.message.clone(),
-            _ => Text::from(self.message.as_str()),
+            _ => Text::from_released(&self.message),
         }
     }
 
@@ -227,7 +233,7 @@ impl Fault {
             .and_then(|parts| parts.next_step.as_ref())
         {
             Some(parts) if parts.to_string() == next_step => Some(parts.clone()),
-            _ => Some(Text::from(next_step)),
+            _ => Some(Text::from_released(next_step)),
         }
     }
 
@@ -319,11 +325,14 @@ impl From<ConsensusError> for Fault {
 
 impl From<RecoveryRefusal> for Fault {
     fn from(refusal: RecoveryRefusal) -> Self {
-        let kind = match refusal {
-            RecoveryRefusal::Unknown(_) => FaultKind::NotFound,
-            _ => FaultKind::Conflict,
+        let (kind, next_step) = match refusal {
+            RecoveryRefusal::Unknown(_) => (FaultKind::NotFound, "see `blixard host list`"),
+            _ => (
+                FaultKind::Conflict,
+                "`blixard cluster status --stale` shows which hosts answer",
+            ),
         };
-        Self::new(kind, refusal)
+        Self::new(kind, refusal).with_hint(next_step)
     }
 }
 

@@ -58,17 +58,6 @@ pub fn publication_with_number<Error>(
     }
 }
 
-/// Splits the number of a node off the start of a text, unless it is only a part of a word such as `2.5` or `2-web`.
-fn split_number(text: &str) -> Option<(NodeId, &str)> {
-    let end = text.find(|c: char| !c.is_ascii_digit());
-    let (number, rest) = text.split_at(end.unwrap_or(text.len()));
-    let next = rest.strip_prefix(['.', '-', '/', '_']).unwrap_or(rest);
-    if next.starts_with(char::is_alphanumeric) {
-        return None;
-    }
-    Some((number.parse().ok()?, rest))
-}
-
 impl Directory {
     /// Creates the directory from the names that the cluster lists.
     pub fn new(views: Vec<NodeNameView>) -> Self {
@@ -121,63 +110,6 @@ impl Directory {
             }
         }
     }
-
-    /// Replaces `node 2`, `nodes 1, 2 and 3` and `--host 2` in a text. Nodes without a name keep their numbers.
-    pub fn in_text(&self, text: &str) -> String {
-        let mut named = String::with_capacity(text.len());
-        let mut rest = text;
-        while let Some(next) = rest.chars().next() {
-            let is_in_word = |c: char| c.is_alphanumeric() || matches!(c, '-' | '_' | '/' | '.');
-            if !named.ends_with(is_in_word)
-                && let Some((replacement, after)) = self.replace_start(rest)
-            {
-                named.push_str(&replacement);
-                rest = after;
-            } else {
-                named.push(next);
-                rest = &rest[next.len_utf8()..];
-            }
-        }
-        named
-    }
-
-    /// Returns the replacement for the nodes that a text begins with, and the text after them.
-    fn replace_start<'a>(&self, text: &'a str) -> Option<(String, &'a str)> {
-        let after = |words: &[&str]| words.iter().find_map(|word| text.strip_prefix(word));
-        if let Some(rest) = after(&["node ", "Node "]) {
-            let (node, rest) = split_number(rest)?;
-            return Some((self.name(node)?.to_owned(), rest));
-        }
-        if let Some(rest) = after(&["--host ", "--node "]) {
-            let (node, rest) = split_number(rest)?;
-            return Some((format!("--host {}", self.name(node)?), rest));
-        }
-        for command in ["host drain ", "host remove ", "host uncordon "] {
-            if let Some((node, rest)) = text.strip_prefix(command).and_then(split_number) {
-                return Some((format!("{command}{}", self.name(node)?), rest));
-            }
-        }
-
-        let (first, mut rest) = split_number(after(&["nodes "])?)?;
-        let mut nodes = vec![("", first)];
-        while let Some((separator, (node, after))) = [", ", " and "]
-            .into_iter()
-            .find_map(|word| Some((word, split_number(rest.strip_prefix(word)?)?)))
-        {
-            nodes.push((separator, node));
-            rest = after;
-        }
-        if nodes.iter().all(|(_, node)| self.name(*node).is_none()) {
-            return None;
-        }
-        let each = nodes
-            .iter()
-            .map(|(separator, node)| match self.name(*node) {
-                Some(name) => format!("{separator}{name}"),
-                None => format!("{separator}node {node}"),
-            });
-        Some((each.collect(), rest))
-    }
 }
 
 #[cfg(test)]
@@ -218,31 +150,10 @@ mod tests {
     }
 
     #[test]
-    fn texts_get_only_the_names_that_identify_a_node() {
-        for (text, expected) in [
-            ("moved from node 1 to node 3.", "moved from rack to node 3."),
-            (
-                "Node 1's disk (node 1), größer",
-                "rack's disk (rack), größer",
-            ),
-            (
-                "nodes 1, 3 and 2 lack it",
-                "rack, node 3 and Attic.example.org lack it",
-            ),
-            ("nodes 3, 4; node 1, 2 vcpus", "nodes 3, 4; rack, 2 vcpus"),
-            ("`blixard host drain 1`", "`blixard host drain rack`"),
-            ("`blixard doctor --node 1`", "`blixard doctor --host rack`"),
-            (
-                "node 5, node 6, node 7, node 8, node 12",
-                "node 5, node 6, node 7, node 8, node 12",
-            ),
-            (
-                "my-node 1, /srv/node 1, node 1.yaml, node 1st, node ",
-                "my-node 1, /srv/node 1, node 1.yaml, node 1st, node ",
-            ),
-        ] {
-            assert_eq!(mixed().in_text(text), expected);
-        }
+    fn only_names_that_identify_a_node_are_shown() {
+        let directory = mixed();
+        let shown = Vec::from_iter(directory.names());
+        assert_eq!(shown, ["rack", "Attic.example.org"]);
     }
 
     #[test]

@@ -58,6 +58,11 @@ impl Text {
         list
     }
 
+    /// Appends another text.
+    pub fn append(&mut self, other: &Self) {
+        other.append_to(self, false);
+    }
+
     /// Returns true if the sentence mentions a host.
     pub fn mentions_host(&self) -> bool {
         self.0.iter().any(|part| part.node.is_some())
@@ -73,7 +78,7 @@ impl Text {
         sentence
     }
 
-    fn push_words(&mut self, words: &str) {
+    pub(crate) fn push_words(&mut self, words: &str) {
         match self.0.last_mut() {
             Some(last) if last.node.is_none() => last.words.push_str(words),
             _ if words.is_empty() => {}
@@ -84,7 +89,7 @@ impl Text {
         }
     }
 
-    fn push_node(&mut self, node: NodeId, words: String) {
+    pub(crate) fn push_node(&mut self, node: NodeId, words: String) {
         let node = Some(node);
         self.0.push(TextPart { words, node });
     }

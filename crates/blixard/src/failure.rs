@@ -3,12 +3,13 @@
 use std::process::ExitCode;
 
 use blixard_api::user::UserState;
-use blixard_api::{ClientError, ErrorCode, FaultKind, next_step_for};
+use blixard_api::{ClientError, ErrorCode, Fault, FaultKind, next_step_for};
 use blixard_client::internal::{Failure as ClientFailure, FailureKind};
+use blixard_core::Text;
 use blixard_images::ImageError;
 use blixard_runtime::damage::Damage;
 use blixard_transport::TicketError;
-use serde::Serialize;
+use serde::{Serialize, Serializer};
 
 /// Variable with a key and the addresses of nodes, which replaces the state folder.
 pub(crate) const KEY_VARIABLE: &str = "BLIXARD_KEY";
@@ -228,8 +229,44 @@ pub(crate) fn exit_of(error: &anyhow::Error) -> Exit {
     Exit::Failure
 }
 
+/// Returns the fault of a node, if that is what a cause is.
+fn as_fault<'a>(cause: &'a (dyn std::error::Error + 'static)) -> Option<&'a Fault> {
+    match cause.downcast_ref()? {
+        ClientError::Fault(fault) => Some(fault),
+        _ => None,
+    }
+}
+
+/// Returns the message of an error with all its causes.
+pub(crate) fn text_of(error: &anyhow::Error) -> Text {
+    let mut text = Text::default();
+    for (position, cause) in error.chain().enumerate() {
+        if position > 0 {
+            text.append(&Text::from(": "));
+        }
+        text.append(&match as_fault(cause) {
+            Some(fault) => fault.message_text(),
+            // Other errors may quote the reason of a VM or an operation.
+            None => Text::from_released(&cause.to_string()),
+        });
+    }
+    text
+}
+
 /// Returns advice for the user about an error, if there is any.
-pub(crate) fn next_step_of(error: &anyhow::Error) -> Option<String> {
+pub(crate) fn next_step_of(error: &anyhow::Error) -> Option<Text> {
+    let next_step = plain_next_step(error)?;
+    let of_fault = error
+        .chain()
+        .find_map(as_fault)
+        .and_then(Fault::next_step_text);
+    match of_fault {
+        Some(text) if text.to_string() == next_step => Some(text),
+        _ => Some(Text::from_released(&next_step)),
+    }
+}
+
+fn plain_next_step(error: &anyhow::Error) -> Option<String> {
     for cause in error.chain() {
         if let Some(failure) = cause.downcast_ref::<Failure>() {
             return failure.next_step.clone();
@@ -292,9 +329,17 @@ pub(crate) fn next_step_of(error: &anyhow::Error) -> Option<String> {
 pub(crate) struct ErrorView {
     code: ErrorCode,
     pub(crate) message: String,
-    pub(crate) next_step: Option<String>,
+    #[serde(serialize_with = "serialize_words")]
+    next_step: Option<Text>,
     field: Option<String>,
     exit_code: u8,
+    /// The message, with its mentions of hosts.
+    #[serde(skip)]
+    pub(crate) text: Text,
+}
+
+fn serialize_words<S: Serializer>(text: &Option<Text>, serializer: S) -> Result<S::Ok, S::Error> {
+    text.as_ref().map(Text::to_string).serialize(serializer)
 }
 
 impl ErrorView {
@@ -306,6 +351,7 @@ impl ErrorView {
             next_step: next_step_of(error),
             field: None,
             exit_code: exit as u8,
+            text: text_of(error),
         };
         for cause in error.chain() {
             if let Some(failure) = cause.downcast_ref::<Failure>() {
@@ -332,17 +378,18 @@ impl ErrorView {
         // Without a leader, the advice of the message alone does not help.
         if exit == Exit::NoLeader
             && let Some(general) = next_step_for(view.code)
-            && view.repeats_next_step()
+            && view.next_step.is_some()
+            && view.further_step().is_none()
         {
-            view.next_step = Some(general.to_owned());
+            view.next_step = Some(general.into());
         }
         view
     }
 
-    /// Returns true if the message has the next step already.
-    pub(crate) fn repeats_next_step(&self) -> bool {
+    /// Returns the next step, unless the message ends with that step.
+    pub(crate) fn further_step(&self) -> Option<&Text> {
         let next_step = self.next_step.as_ref();
-        next_step.is_some_and(|step| self.message.ends_with(step))
+        next_step.filter(|step| !self.message.ends_with(&step.to_string()))
     }
 }
 
@@ -399,7 +446,7 @@ mod tests {
     #[test]
     fn advice_for_an_unknown_key_names_its_folder() {
         let refused = ClientError::Refused("unknown key".into(), EndpointId([1; 32]));
-        let step = next_step_of(&refused.into()).unwrap_or_default();
+        let step = plain_next_step(&refused.into()).unwrap_or_default();
         assert!(
             step.contains("state folder") && step.contains("first node"),
             "{step}"

@@ -1,6 +1,7 @@
 //! Errors of proposals and reads.
 
 use crate::ErrorCode;
+use crate::compat::sentences::reports_stopping_node;
 use crate::limits::CONSENSUS_TIMEOUT_S;
 
 /// Error of a proposal or a read.
@@ -40,7 +41,7 @@ impl ConsensusError {
         match self {
             Self::Stopped { .. } => ErrorCode::NodeStopping,
             Self::NoLeader { reason } | Self::Unknown { reason }
-                if reason.contains(Self::STOPPING) =>
+                if reports_stopping_node(reason) =>
             {
                 ErrorCode::NodeStopping
             }

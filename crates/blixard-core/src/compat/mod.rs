@@ -3,3 +3,4 @@
 mod definition;
 mod refusals;
 mod renamed;
+pub(crate) mod sentences;

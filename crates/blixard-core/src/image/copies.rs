@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::record::Image;
+use crate::compat::sentences::reports_lack_of_space;
 use crate::limits::EVENTS_MAX;
 use crate::{EventKind, ImageId, ImageName, NodeId, State, UnixMs};
 
@@ -12,8 +13,6 @@ pub const COPY_LOST_AFTER_MS: u64 = 10 * 60 * 1000;
 /// Time, in milliseconds, after which a node that still lacks disk space for a copy reports that again, and another
 /// node gets the copy. A node with a full cache lacks space only until it has evicted other images.
 const NO_SPACE_AFTER_MS: u64 = 10 * 60 * 1000;
-/// Beginning of the reason in [`Note::ImageFailing`](crate::Note::ImageFailing) when a node lacks disk space.
-const NO_SPACE: &str = "no space";
 
 /// Returns true if the first and the last report of a lack of space are far enough apart.
 fn is_lasting(reports: &[UnixMs]) -> bool {
@@ -147,7 +146,7 @@ fn space_reports(state: &State) -> BTreeMap<(&ImageName, NodeId), Vec<UnixMs>> {
                 ..
             } => {
                 let reports = reports.entry((image, *node)).or_default();
-                if reason.starts_with(NO_SPACE) {
+                if reports_lack_of_space(reason) {
                     reports.push(event.at);
                 }
             }

@@ -22,7 +22,7 @@ use serde::{Deserialize, Serialize};
 use crate::cluster::Resources;
 use crate::document::ConfigFile;
 use crate::names::{TEXT_PATTERN, name_in_project_type};
-use crate::{ErrorCode, ImageId, ImageName, NodeId, UnixMs, VmId};
+use crate::{ImageId, ImageName, NodeId, UnixMs, VmId};
 
 name_in_project_type!(
     /// Name of a VM, which is also its guest's host name: lower-case letters, digits and `-`, at most 63. A dot and its
@@ -325,18 +325,6 @@ pub enum Phase {
         /// True if the node will try again without a request of a user.
         retrying: bool,
     },
-}
-
-impl Phase {
-    /// Returns the code of a failure that has one. Format 1 has no field for it, and all releases write these words.
-    pub fn error_code(&self) -> Option<ErrorCode> {
-        match self {
-            Self::Failed { reason, .. } if reason.contains("cannot be published") => {
-                Some(ErrorCode::PortTaken)
-            }
-            _ => None,
-        }
-    }
 }
 
 /// Condition of a guest whose hypervisor runs, but which does not seem to execute. Its run is not over.

@@ -295,7 +295,7 @@ async fn decide(
         // Raft still counts an earlier node with this number. A new node with an empty log could contradict the votes
         // and acknowledgements of the earlier one.
         return JoinAnswer::TryLater(format!(
-            "the earlier node {} is still being removed from the Raft group",
+            "node {} is still being removed from the Raft group",
             request.node.id
         ));
     }

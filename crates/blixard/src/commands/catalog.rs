@@ -307,7 +307,7 @@ fn progress(image: &ImageName, pulled: &PullView) -> String {
     let done = output::bytes(pulled.bytes_done);
     let total = output::bytes(pulled.bytes_total);
     match &pulled.failure {
-        Some(failure) => format!("pulling {image}: {}; retrying", output::clean(failure)),
+        Some(failure) => format!("pulling {image}: {}; retrying", output::sentence(failure)),
         None if pulled.bytes_total == 0 => format!("pulling {image}: searching for sources"),
         None if pulled.sources == 1 => format!("pulling {image}: {done} of {total} from 1 node"),
         None => format!(
@@ -339,7 +339,7 @@ fn text(catalogs: &[CatalogView]) -> String {
                 &"",
                 &"",
                 &"",
-                &output::clean(failure),
+                &output::sentence(failure),
                 &"",
             ]);
         }

@@ -17,11 +17,10 @@ use super::what_if::WhatIf;
 use crate::ssh::rotation;
 use crate::support::confirmation::Confirmation;
 use crate::support::connect::NodeAddress;
-use crate::support::hosts;
-use crate::support::listing;
 use crate::support::output::{self, Output, Table};
 use crate::support::protections;
 use crate::support::values::{self, Ttl, Uses};
+use crate::support::{hosts, listing};
 
 /// Commands of `blixard cluster`.
 #[derive(Debug, Subcommand)]
@@ -290,7 +289,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             let answer = serde_json::json!({ "leader": leader });
             output.show(
                 &answer,
-                |_| format!("node {leader} is the leader\n"),
+                |_| format!("{} is the leader\n", hosts::mention(leader)),
                 |_| vec![leader],
             )
         }
@@ -312,7 +311,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             let answer = serde_json::json!({ "left": node });
             output.show(
                 &answer,
-                |_| format!("node {node} has left the cluster and stops\n"),
+                |_| format!("{} has left the cluster and stops\n", hosts::mention(node)),
                 |_| vec![node],
             )
         }

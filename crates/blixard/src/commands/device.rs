@@ -5,9 +5,8 @@ use blixard_core::{DeviceIds, DeviceName, NodeId, PciAddress, UsbPort};
 use clap::{ArgGroup, Args, Subcommand};
 
 use crate::support::connect::NodeAddress;
-use crate::support::hosts;
-use crate::support::listing;
 use crate::support::output::{self, Output, Table};
+use crate::support::{hosts, listing};
 
 /// Commands of `blixard device`.
 #[derive(Debug, Subcommand)]
@@ -117,7 +116,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         } => {
             let remove = async |name: DeviceName| {
                 client.delete_device(host, &name).await?;
-                let text = format!("device {name} is removed from node {host}\n");
+                let text = format!("device {name} is removed from {}\n", hosts::mention(host));
                 output.show(&name, |_| text, |_| vec![&name])
             };
             listing::for_each(names, remove).await
@@ -138,14 +137,14 @@ async fn add(client: &Client, device: NewDevice) -> anyhow::Result<()> {
     if let Some(problem) = &view.problem {
         output::note(&format!(
             "warning: no guest can get it yet: {}",
-            output::clean(problem)
+            output::sentence(problem)
         ));
     }
 
     let selection = output::clean(&selection_of(&view));
     let text = format!(
-        "device {name} is {selection} of node {}. Give it to a VM: `--device {name}`\n",
-        device.host
+        "device {name} is {selection} of {}. Give it to a VM: `--device {name}`\n",
+        hosts::mention(device.host)
     );
     device.output.show(&view, |_| text, |_| vec![name])
 }
@@ -169,7 +168,7 @@ fn table(views: &[DeviceView]) -> Table {
             &hosts::name(view.definition.node),
             &selection_of(view),
             &output::list(&view.vm),
-            &view.problem.as_deref().unwrap_or("ok"),
+            &output::sentence(view.problem.as_deref().unwrap_or("ok")),
         ]);
     }
     table
@@ -218,7 +217,7 @@ fn found_table(devices: &[FoundDeviceView]) -> String {
     }
     let mut text = table.render();
     for (number, obstacle) in (1..).zip(obstacles) {
-        text += &format!("({number}) {}\n", output::clean(obstacle));
+        text += &format!("({number}) {}\n", output::sentence(obstacle));
     }
     text
 }

@@ -156,7 +156,7 @@ fn text(checkups: &[Checkup]) -> String {
         if let Some(node) = node
             && checkups.len() > 1
         {
-            text += &format!("node {node}\n");
+            text += &format!("{}\n", hosts::mention(node));
         }
         let mut findings: Vec<&Finding> = findings.iter().collect();
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
@@ -172,10 +172,10 @@ fn text(checkups: &[Checkup]) -> String {
             text += &format!(
                 "{}{blanks} {about:<10} {}\n",
                 output::state(word),
-                hosts::in_text(&output::clean(says))
+                output::sentence(says)
             );
             if let Some(advice) = advice {
-                let advice = hosts::in_text(&output::clean(advice));
+                let advice = output::sentence(advice);
                 text += &format!("{:20}to do: {advice}\n", "");
             }
         }

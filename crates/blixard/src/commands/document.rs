@@ -19,11 +19,11 @@ use super::share::show_ticket;
 use crate::failure::Failure;
 use crate::support::confirmation::Confirmation;
 use crate::support::connect::NodeAddress;
-use crate::support::files;
 use crate::support::listing;
 use crate::support::output::{self, Output, OutputOrFile, Table};
 use crate::support::replacement::{self, Replacement};
 use crate::support::values::{self, Ttl};
+use crate::support::{files, hosts};
 
 /// Commands of `blixard doc`.
 #[derive(Debug, Subcommand)]
@@ -507,7 +507,7 @@ fn documents_text(documents: &[DocumentView]) -> String {
                     "another cluster, read-only"
                 };
                 let state = match (&origin.failure, origin.met_at) {
-                    (Some(failure), _) => output::clean(failure),
+                    (Some(failure), _) => output::sentence(failure),
                     (None, Some(met_at)) => format!("last contact {} ago", output::age(met_at)),
                     (None, None) => "connecting".to_owned(),
                 };
@@ -551,7 +551,7 @@ fn shares_text(shares: &[DocumentShareView]) -> String {
 /// Returns the node that wrote an entry: its number, or the beginning of its key if it has left the cluster.
 fn writer(entry: &EntryView) -> String {
     match entry.node {
-        Some(node) => format!("node {node}"),
+        Some(node) => hosts::mention(node),
         None => entry.written_by.short(),
     }
 }

@@ -11,9 +11,8 @@ use super::operation::follow::{Followed, Follower};
 use super::operation::released::{self, ReleasedWork};
 use crate::failure::{Exit, Failure};
 use crate::support::confirmation::Confirmation;
-use crate::support::hosts;
 use crate::support::output::{self, Output, Table};
-use crate::support::values;
+use crate::support::{hosts, values};
 
 /// Node of a command.
 #[derive(Debug, Args)]
@@ -64,7 +63,8 @@ impl OfNode {
         let node = self.node;
         client.cordon(node, &PutCordon::default()).await?;
         let text = format!(
-            "node {node} gets no more VMs and replicas, until `blixard host uncordon {}`\n",
+            "{} gets no more VMs and replicas, until `blixard host uncordon {}`\n",
+            hosts::mention(node),
             hosts::name(node)
         );
         self.output.show(
@@ -77,8 +77,10 @@ impl OfNode {
     pub(super) async fn uncordon(self, client: &Client) -> anyhow::Result<()> {
         let node = self.node;
         client.uncordon(node).await?;
-        let text =
-            format!("node {node} gets VMs again; `blixard cluster rebalance` moves some there\n");
+        let text = format!(
+            "{} gets VMs again; `blixard cluster rebalance` moves some there\n",
+            hosts::mention(node)
+        );
         self.output.show(
             &serde_json::json!({ "uncordoned": node }),
             |_| text,
@@ -110,10 +112,11 @@ fn drain_text(node: NodeId, view: &DrainView) -> String {
         return table(&view.moves);
     }
     if !view.is_draining {
-        return format!("node {node} has nothing to move\n");
+        return format!("{} has nothing to move\n", hosts::mention(node));
     }
     format!(
-        "node {node} is empty, and gets no VMs until `blixard host uncordon {}`\n",
+        "{} is empty, and gets no VMs until `blixard host uncordon {}`\n",
+        hosts::mention(node),
         hosts::name(node)
     )
 }
@@ -143,7 +146,11 @@ pub(super) async fn drain(
     let view = follower.client().drain_plan(node, allows_cold).await?;
     if view.is_draining && !view.moves.is_empty() {
         output::note(table(&view.moves).trim_end());
-        let message = format!("node {node} still has {}", output::list(names(&view.moves)));
+        let message = format!(
+            "{} still has {}",
+            hosts::mention(node),
+            output::list(names(&view.moves))
+        );
         let failure = Failure::new(Exit::WaitFailed, message).code(ErrorCode::Conflict);
         bail!(failure.next_step(format!(
             "remove the reasons above, and run `blixard host drain {}` again",
@@ -232,7 +239,7 @@ fn table(migrations: &[PlannedMigration]) -> String {
             &hosts::name(migration.from),
             &to,
             &mode.unwrap_or_default(),
-            &reasons.join(", but "),
+            &output::sentence(reasons.join(", but ")),
         ]);
     }
     table.render()

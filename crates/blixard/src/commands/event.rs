@@ -149,9 +149,9 @@ fn time(event: &EventView) -> String {
 
 /// Formats the event, and names its cause if that is a client.
 fn text(event: &EventView) -> String {
-    let sentence = match (&event.parts, hosts::shown_directory()) {
-        (Some(parts), Some(directory)) => parts.with_names(|node| directory.name(node)),
-        _ => event.text.clone(),
+    let sentence = match &event.parts {
+        Some(parts) => output::for_people(parts),
+        None => output::sentence(&event.text),
     };
     if event.by.starts_with("node ") || event.by == "nobody" {
         sentence
@@ -164,7 +164,7 @@ fn text(event: &EventView) -> String {
 fn line(event: &EventView) -> String {
     let time = time(event);
     let kind = output::clean(&event.kind);
-    let text = hosts::in_text(&output::clean(&text(event)));
+    let text = output::clean(&text(event));
     format!("{time:TIME_WIDTH$}  {kind:KIND_WIDTH$}  {text}\n")
 }
 

@@ -8,6 +8,7 @@ use clap::Args;
 use futures::{StreamExt, pin_mut};
 
 use crate::failure::{Exit, Failure};
+use crate::support::hosts;
 use crate::support::output::{self, Output};
 
 /// Arguments of `blixard cluster log`.
@@ -65,20 +66,22 @@ fn line(entry: &AuditView) -> String {
     let by = match (&entry.client_name, &entry.client, &entry.node) {
         (Some(name), ..) => name.clone(),
         (None, Some(key), _) => key.short(),
-        (None, None, Some(node)) => format!("node {node}"),
+        (None, None, Some(node)) => hosts::mention(node),
         (None, None, None) => "unknown".to_owned(),
     };
     let outcome = match &entry.rejection {
-        Some(rejection) => format!("rejected: {rejection}"),
+        Some(rejection) => format!("rejected: {}", output::sentence(rejection)),
         None => "done".to_owned(),
     };
+    // An object names hosts beside the values that its user has typed.
+    let object = output::sentence(&entry.object);
     let action = match &entry.action {
         Some(action) => action.clone(),
         None => entry.deed.to_string(),
     };
     output::clean(&format!(
         "{at}  {by:<12}  {action:<15}  {}: {outcome}",
-        entry.object
+        object
     )) + "\n"
 }
 

@@ -187,7 +187,7 @@ async fn load(client: &Client) -> anyhow::Result<Vec<Host>> {
 async fn load_one(client: &Client, id: NodeId) -> anyhow::Result<Host> {
     let all = load(client).await?;
     let Some(host) = all.into_iter().find(|host| host.node.id == id) else {
-        let text = format!("there is no node {id} in the cluster");
+        let text = format!("there is no {} in the cluster", hosts::mention(id));
         bail!(Failure::new(Exit::NotFound, text).next_step("see `blixard host list`"));
     };
     Ok(host)
@@ -306,9 +306,13 @@ impl Labelling {
         let host = load_one(client, node).await?;
         let labels = host.labels();
         let text = if labels.is_empty() {
-            format!("node {node} has no labels\n")
+            format!("{} has no labels\n", hosts::mention(node))
         } else {
-            format!("node {node} has the labels {}\n", output::clean(&labels))
+            format!(
+                "{} has the labels {}\n",
+                hosts::mention(node),
+                output::clean(&labels)
+            )
         };
         output.show(&host, |_| text, |host| vec![host.name()])
     }
@@ -321,7 +325,7 @@ impl Removal {
         client.remove_node(node, self.force).await?;
         output.show(
             &serde_json::json!({ "removed": node }),
-            |_| format!("node {node} is removed from the cluster\n"),
+            |_| format!("{} is removed from the cluster\n", hosts::mention(node)),
             |_| vec![node],
         )
     }
@@ -338,7 +342,10 @@ pub(super) async fn confirm_removal(
     if force && confirmation.will_ask() {
         losses = match client.losses_of_removal(node).await {
             Err(error) if error.needs_upgrade() => {
-                vec![format!("All that only node {node} has is lost.")]
+                vec![format!(
+                    "All that only {} has is lost.",
+                    hosts::mention(node)
+                )]
             }
             losses => losses?,
         };
@@ -346,5 +353,10 @@ pub(super) async fn confirm_removal(
     let mut proposal = Proposal::default();
     proposal.removed_node = Some(node);
     losses.extend(protections::ended_by(client, &proposal).await?);
-    protections::confirm_losses(&losses, confirmation, &format!("Remove node {node}?")).await
+    protections::confirm_losses(
+        &losses,
+        confirmation,
+        &format!("Remove {}?", hosts::mention(node)),
+    )
+    .await
 }

@@ -20,12 +20,11 @@ use crate::failure::{Exit, Failure};
 use crate::support::confirmation::Confirmation;
 use crate::support::connect::NodeAddress;
 use crate::support::files::{self, Sink};
-use crate::support::hosts;
-use crate::support::listing;
 use crate::support::output::{self, Output, OutputOrFile, Table};
 use crate::support::progress::ByteBar;
 use crate::support::replacement;
 use crate::support::values;
+use crate::support::{hosts, listing};
 pub(super) use blixard_client::import::{Purpose, check_source, name_after};
 pub(super) use importer::{import_entry, import_file, import_source, importer};
 pub(super) use library::library;
@@ -250,8 +249,9 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
                 let target = client.fetch_image(&name, target, deadline).await?;
                 let answer = serde_json::json!({ "image": name, "node": target });
                 let text = format!(
-                    "node {target} fetches image {name}, unless it has a copy; \
-                     see `blixard transfer list`\n"
+                    "{} fetches image {name}, unless it has a copy; \
+                     see `blixard transfer list`\n",
+                    hosts::mention(target)
                 );
                 output.show(&answer, |_| text, |_| vec![name.clone()])
             })

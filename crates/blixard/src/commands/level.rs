@@ -4,7 +4,7 @@ use blixard_api::{ClusterView, LevelView, NodeState, NodeView};
 use blixard_core::{FeatureLevel, LEVEL_LABEL, LevelObstacle, NodeId};
 use serde::Serialize;
 
-use crate::support::output;
+use crate::support::{hosts, output};
 
 /// Most nodes that the text names for one reason. JSON has all of them.
 const NAMED_MAX: usize = 10;
@@ -91,14 +91,16 @@ impl LevelStatus {
                 .iter()
                 .filter(|hold| hold.reason == reason)
                 .collect();
-            let named = output::list(nodes.iter().take(NAMED_MAX).map(|hold| hold.node));
+            let named = output::list(
+                nodes
+                    .iter()
+                    .take(NAMED_MAX)
+                    .map(|hold| hosts::mention(hold.node)),
+            );
             match nodes.len() {
                 0 => None,
-                1..=NAMED_MAX => Some(format!("node {named} ({text})")),
-                count => Some(format!(
-                    "node {named} and {} more ({text})",
-                    count - NAMED_MAX
-                )),
+                1..=NAMED_MAX => Some(format!("{named} ({text})")),
+                count => Some(format!("{named} and {} more ({text})", count - NAMED_MAX)),
             }
         });
         format!(

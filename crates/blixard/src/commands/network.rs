@@ -12,9 +12,8 @@ use clap::Subcommand;
 use super::doctor;
 use super::peer::{milliseconds, path_name};
 use crate::support::connect::NodeAddress;
-use crate::support::hosts;
-use crate::support::listing;
 use crate::support::output::{self, Output, Table};
+use crate::support::{hosts, listing};
 
 /// Commands of `blixard net`.
 #[derive(Debug, Subcommand)]
@@ -218,7 +217,12 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<ExitCod
                 .await?;
             output.show(
                 &host,
-                |host| format!("node {host} has a new router, if it needs one\n"),
+                |host| {
+                    format!(
+                        "{} has a new router, if it needs one\n",
+                        hosts::mention(host)
+                    )
+                },
                 |host| vec![*host],
             )?;
             Ok(ExitCode::SUCCESS)
@@ -298,7 +302,7 @@ fn vm_text(name: &VmName, address: Option<Ipv4Addr>, node: Option<NodeId>) -> St
         text += &format!(" at {address}");
     }
     if let Some(node) = node {
-        text += &format!(" on node {node}");
+        text += &format!(" on {}", hosts::mention(node));
     }
     text
 }
@@ -312,13 +316,13 @@ fn text(Explained { reach, path }: &Explained) -> String {
     table.row([&"to", &vm_text(&reach.to, reach.to_address, reach.to_node)]);
     for (name, value) in [("path", path), ("next", &reach.advice)] {
         if let Some(value) = value {
-            table.row([&name, value]);
+            table.row([&name, &output::sentence(value)]);
         }
     }
     format!(
         "{}: {}\n{}",
         if reach.is_allowed { "yes" } else { "no" },
-        output::clean(&reach.reason),
+        output::sentence(&reach.reason),
         table.render()
     )
 }

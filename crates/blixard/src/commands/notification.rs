@@ -252,7 +252,7 @@ async fn test(client: &Client, name: Option<RecipientName>, output: Output) -> a
             Ok(()) => accepted.push(name),
             Err(error) => {
                 if let Some(earlier) = last_error.replace(error.into()) {
-                    output::report(&earlier, None);
+                    output::report(&earlier);
                 }
             }
         }
@@ -281,7 +281,7 @@ async fn test_one(client: &Client, name: &RecipientName) -> Result<(), ClientErr
             Err(ClientError::Fault(fault)) if fault.kind == FaultKind::Unknown => {
                 if !is_noted {
                     is_noted = true;
-                    output::note(&output::clean(&fault.message));
+                    output::note(&output::for_people(&fault.message_text()));
                 }
                 tokio::time::sleep(TEST_POLL_WAIT).await;
             }
@@ -327,7 +327,7 @@ fn table(recipients: &[RecipientView]) -> Table {
             address,
             &topics,
             waiting,
-            &failure.as_deref().unwrap_or_default(),
+            &output::sentence(failure.as_deref().unwrap_or_default()),
         ]);
     }
     table

@@ -155,7 +155,7 @@ fn text(peers: &[PeerView]) -> String {
             &content,
             &peer.failures,
             &peer.lies,
-            &reasons.join("; "),
+            &output::sentence(reasons.join("; ")),
         ]);
     }
     table.render()
@@ -165,8 +165,7 @@ fn text(peers: &[PeerView]) -> String {
 fn path(peer: &PeerView) -> String {
     match &peer.via[..] {
         [] => path_name(peer.path),
-        [node] => format!("via node {node}"),
-        nodes => format!("via nodes {}", output::list(nodes)),
+        nodes => format!("via {}", hosts::mention_all(nodes.iter().copied())),
     }
 }
 

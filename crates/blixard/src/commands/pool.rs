@@ -6,9 +6,8 @@ use clap::Subcommand;
 
 use crate::support::confirmation::Confirmation;
 use crate::support::connect::NodeAddress;
-use crate::support::hosts;
-use crate::support::listing;
 use crate::support::output::{self, Output, Table};
+use crate::support::{hosts, listing};
 
 /// Commands of `blixard pool`.
 #[derive(Debug, Subcommand)]
@@ -127,7 +126,10 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
                     confirmation.ask(&question).await?;
                 }
                 client.delete_pool(host, &name, force).await?;
-                let text = format!("pool {name} is removed from node {host}; its folder stays\n");
+                let text = format!(
+                    "pool {name} is removed from {}; its folder stays\n",
+                    hosts::mention(host)
+                );
                 output.show(&name, |_| text, |_| vec![&name])
             };
             listing::for_each(names, remove).await
@@ -146,13 +148,14 @@ async fn add(
     let view = client.put_pool(host, name, request).await?;
     let view = view.ok_or_else(|| POOLS.missing(name.as_str()))?;
     if let Some(warning) = &view.warning {
-        output::note(&format!("warning: {}", output::clean(warning)));
+        output::note(&format!("warning: {}", output::sentence(warning)));
     }
 
     let size = output::mebibytes(view.size_mib);
     let found = view.found.as_ref().map(describe_found).unwrap_or_default();
     let text = format!(
-        "node {host} has pool {name} with {size}. Put a disk into it: `--pool {name}`\n{found}"
+        "{} has pool {name} with {size}. Put a disk into it: `--pool {name}`\n{found}",
+        hosts::mention(host)
     );
     output.show(&view, |_| text, |_| vec![name])
 }
@@ -173,8 +176,9 @@ fn describe_found(found: &blixard_api::FoundDisks) -> String {
     }
     for node in &found.hosts {
         text += &format!(
-            "Note: node {node} has a pool in this folder. If that host is gone for good, remove it, and \
-             run this command again.\n"
+            "Note: {} has a pool in this folder. If that host is gone for good, remove it, and \
+             run this command again.\n",
+            hosts::mention(node)
         );
     }
     text
@@ -186,7 +190,7 @@ fn table(views: &[PoolView]) -> Table {
         let [reserved, allocatable] =
             [view.reserved_mib, view.allocatable_mib].map(output::mebibytes);
         let state = match &view.problem {
-            Some(problem) => format!("unavailable: {problem}"),
+            Some(problem) => format!("unavailable: {}", output::sentence(problem)),
             None => "ok".to_owned(),
         };
         table.row([
@@ -205,7 +209,7 @@ fn table(views: &[PoolView]) -> Table {
 /// Describes the pool of a disk, with the copies that are not there yet.
 pub(super) fn disk_text(view: &DiskPoolView) -> String {
     let mut parts = vec![view.name.to_string()];
-    parts.extend(view.problem.clone());
+    parts.extend(view.problem.as_ref().map(output::sentence));
     parts.extend(view.moves.iter().map(move_text));
     parts.join("; ")
 }
@@ -216,7 +220,7 @@ fn move_text(view: &PoolMoveView) -> String {
         None => "a removed pool",
     };
     let progress = match (&view.failure, view.percent) {
-        (Some(failure), _) => failure.clone(),
+        (Some(failure), _) => output::sentence(failure),
         (None, Some(percent)) => format!("{percent} % moved"),
         (None, None) => "waiting".to_owned(),
     };

@@ -72,8 +72,8 @@ pub(super) async fn run(client: &Client, recover: Recover) -> anyhow::Result<()>
             _ if Instant::now() < deadline => tokio::time::sleep(POLL_INTERVAL).await,
             _ => {
                 let message = format!(
-                    "node {} is not the leader after {} s",
-                    plan.node,
+                    "{} is not the leader after {} s",
+                    hosts::mention(plan.node),
                     LEADER_TIMEOUT.as_secs()
                 );
                 let next_step = "check its log, and run this again: a recovery takes effect completely or not at all";
@@ -88,10 +88,8 @@ pub(super) async fn run(client: &Client, recover: Recover) -> anyhow::Result<()>
     output.show(
         &plan,
         |_| {
-            format!(
-                "the cluster is recovered: node {leader} is the leader. Lost nodes can join again with an empty data directory and a \
-                 ticket from `blixard cluster token create`\n"
-            )
+            format!("the cluster is recovered: {} is the leader. Lost nodes can join again with an empty data directory and a \
+                 ticket from `blixard cluster token create`\n", hosts::mention(leader))
         },
         lost_names,
     )
@@ -152,8 +150,8 @@ fn text(plan: &RecoveryView) -> String {
     facts.row([
         &"continues with",
         &format!(
-            "node {}, which has the most recent log; the others follow it, and all keep their VMs",
-            plan.node
+            "{}, which has the most recent log; the others follow it, and all keep their VMs",
+            hosts::mention(plan.node)
         ),
     ]);
     for lost in &plan.lost {
@@ -161,7 +159,7 @@ fn text(plan: &RecoveryView) -> String {
             [] => "it had no vms".to_owned(),
             vms => format!("the disks of these VMs are lost: {}", output::list(vms)),
         };
-        facts.row([&"removes", &format!("node {}: {vms}", lost.id)]);
+        facts.row([&"removes", &format!("{}: {vms}", hosts::mention(lost.id))]);
     }
     if !plan.lost_images.is_empty() {
         facts.row([

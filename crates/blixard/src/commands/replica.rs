@@ -32,7 +32,10 @@ impl FailoverArgs {
         // A host that neither answers nor is fenced may still run the guest.
         let warning = match plan.from {
             Some(node) if !plan.from_answers && !plan.is_fenced && group.vm().is_some() => {
-                format!(" If node {node} is still on, {group} runs twice.")
+                format!(
+                    " If {} is still on, {group} runs twice.",
+                    hosts::mention(node)
+                )
             }
             _ => String::new(),
         };
@@ -53,15 +56,24 @@ fn loss(group: &GroupName, failover: &FailoverView) -> String {
     let age = output::age(failover.point_at);
     let snapshots = &failover.lacking_snapshots;
     let mut text = if !failover.is_current {
-        format!("The replica on node {to} lacks what {group} has written in the last {age}.")
+        format!(
+            "The replica on {} lacks what {group} has written in the last {age}.",
+            hosts::mention(to)
+        )
     } else if failover.loses_memory || !snapshots.is_empty() {
-        format!("The replica on node {to} has all writes of {group}.")
+        format!(
+            "The replica on {} has all writes of {group}.",
+            hosts::mention(to)
+        )
     } else {
-        format!("The replica on node {to} has all data of {group}.")
+        format!(
+            "The replica on {} has all data of {group}.",
+            hosts::mention(to)
+        )
     };
     if !snapshots.is_empty() {
         let fate = match failover.from {
-            Some(node) => format!("which only node {node} can bring back"),
+            Some(node) => format!("which only {} can bring back", hosts::mention(node)),
             None => "which are lost".to_owned(),
         };
         text += &format!(
@@ -79,7 +91,7 @@ fn loss(group: &GroupName, failover: &FailoverView) -> String {
 pub(super) fn copies_text(copies: &[CopyView], wanted: u8) -> String {
     let mut parts: Vec<String> = copies
         .iter()
-        .map(|copy| format!("node {} {}", copy.node, copy.state))
+        .map(|copy| format!("{} {}", hosts::mention(copy.node), copy.state))
         .collect();
     let lacking = usize::from(wanted).saturating_sub(copies.len());
     if lacking > 0 {
@@ -91,7 +103,11 @@ pub(super) fn copies_text(copies: &[CopyView], wanted: u8) -> String {
 /// Adds a row for each replica.
 pub(super) fn add_rows(table: &mut Table, replicas: &[ReplicaView]) {
     for replica in replicas {
-        let mut parts = vec![format!("node {}: {}", replica.node, replica.state)];
+        let mut parts = vec![format!(
+            "{}: {}",
+            hosts::mention(replica.node),
+            replica.state
+        )];
         match (replica.age_ms, replica.bytes_at_risk) {
             (Some(0), Some(0)) if replica.lacking_snapshots > 0 => {
                 parts.push("has all writes".to_owned());
@@ -114,7 +130,7 @@ pub(super) fn add_rows(table: &mut Table, replicas: &[ReplicaView]) {
                 output::bytes(replica.bytes_total)
             ));
         }
-        parts.extend(replica.delay.clone());
+        parts.extend(replica.delay.as_ref().map(output::sentence));
         table.row([&"replica", &parts.join(", ")]);
     }
 }

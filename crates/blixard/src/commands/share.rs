@@ -15,11 +15,10 @@ use serde::Serialize;
 use crate::failure::{Exit, Failure};
 use crate::support::connect::NodeAddress;
 use crate::support::files::ReadFailure;
-use crate::support::hosts;
-use crate::support::listing;
 use crate::support::output::{self, Output, Table};
 use crate::support::progress::ByteBar;
 use crate::support::values::{self, Ttl};
+use crate::support::{hosts, listing};
 
 /// Arguments of `blixard share`.
 #[derive(Debug, Args)]
@@ -276,7 +275,7 @@ async fn stop_share(client: &Client, id: ShareId, output: Output) -> anyhow::Res
     let answer = serde_json::json!({ "stopped": id, "node": node });
     output.show(
         &answer,
-        |_| format!("share {id} is stopped on node {node}\n"),
+        |_| format!("share {id} is stopped on {}\n", hosts::mention(node)),
         |_| vec![id],
     )
 }
@@ -298,7 +297,7 @@ fn table(views: &[NodeSharesView]) -> Table {
                 &hosts::name(view.node),
                 &"-",
                 &"unknown",
-                &silent,
+                &output::sentence(silent),
                 &"",
                 &"",
                 &"",

@@ -87,15 +87,15 @@ fn text(
     facts.row([&"cluster", &view.cluster_id]);
     let leader = view
         .leader
-        .map_or_else(|| "none".to_owned(), |leader| format!("node {leader}"));
+        .map_or_else(|| "none".to_owned(), |leader| hosts::mention(leader));
     facts.row([&"leader", &format!("{leader}, term {}", view.term)]);
     facts.row([&"quorum", &view.margin]);
     facts.row([&"nodes", &nodes_text(view)]);
     if !cordons.is_empty() {
         let each = cordons.iter().map(|cordon| {
             format!(
-                "node {}{}",
-                cordon.node,
+                "{}{}",
+                hosts::mention(cordon.node),
                 if cordon.is_draining { " (drain)" } else { "" }
             )
         });
@@ -114,10 +114,10 @@ fn text(
     facts.row([
         &"state",
         &format!(
-            "{} at index {}, seen by node {}",
+            "{} at index {}, seen by {}",
             view.state_digest.short(),
             view.applied,
-            view.seen_by
+            hosts::mention(view.seen_by)
         ),
     ]);
     let versions = count(view.nodes.iter().map(|node| node.version.as_str()));
@@ -173,10 +173,10 @@ fn advice(view: &ClusterView) -> String {
         return String::new();
     };
     format!(
-        "\nOnly one of two nodes votes, because two voters would both be needed. While node {} is down, the cluster accepts no changes;\n\
+        "\nOnly one of two nodes votes, because two voters would both be needed. While {} is down, the cluster accepts no changes;\n\
          guests without HA continue to run. A cluster of three nodes survives the loss of any one. The third may be a small host that only votes:\n\
          `blixard node --witness`.\n",
-        voter.id
+        hosts::mention(voter.id)
     )
 }
 
@@ -295,7 +295,7 @@ pub(crate) fn nodes_text(view: &ClusterView) -> String {
                 .nodes
                 .iter()
                 .filter(has_problem)
-                .map(|node| format!("node {}", node.id))
+                .map(|node| hosts::mention(node.id))
                 .collect();
             match named.len() {
                 1..=NAMED_MAX => format!("{count} {state} ({})", output::list(named)),

@@ -161,7 +161,12 @@ async fn request(
     let answer = serde_json::json!({ "image": image, "node": node });
     output.show(
         &answer,
-        |_| format!("{done} the transfer of image {image} to node {node}\n"),
+        |_| {
+            format!(
+                "{done} the transfer of image {image} to {}\n",
+                hosts::mention(node)
+            )
+        },
         |_| vec![image.clone()],
     )
 }

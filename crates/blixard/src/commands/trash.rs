@@ -7,9 +7,8 @@ use clap::Subcommand;
 use crate::failure::{Exit, Failure};
 use crate::support::confirmation::Confirmation;
 use crate::support::connect::NodeAddress;
-use crate::support::hosts;
-use crate::support::listing;
 use crate::support::output::{self, Output, Table};
+use crate::support::{hosts, listing};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
@@ -143,7 +142,10 @@ async fn restore(
         let disk = &plan.disk;
         let twice = match plan.silent_node {
             Some(node) if !disk.is_volume => {
-                format!(" If node {node} is still on, {disk} may run twice.")
+                format!(
+                    " If {} is still on, {disk} may run twice.",
+                    hosts::mention(node)
+                )
             }
             _ => String::new(),
         };
@@ -153,14 +155,14 @@ async fn restore(
             " Snapshots in the entry that the VM no longer has may be deleted."
         };
         let question = format!(
-            "This gives {disk} its content of {} ago, on node {}.{snapshots}{twice} Restore?",
+            "This gives {disk} its content of {} ago, on {}.{snapshots}{twice} Restore?",
             output::age(plan.content_at),
-            plan.node
+            hosts::mention(plan.node)
         );
         confirmation.require(&question).await?;
     }
     for note in &plan.notes {
-        output::note(&output::clean(note));
+        output::note(&output::sentence(note));
     }
     request.is_confirmed = true;
     Ok(client.restore_from_trash(&request).await?)
@@ -173,8 +175,9 @@ fn restored_text(done: &RestoredView) -> String {
     };
     let age = output::age(done.content_at);
     format!(
-        "{} is on node {}, with its content of {age} ago{start}\n",
-        done.disk, done.node
+        "{} is on {}, with its content of {age} ago{start}\n",
+        done.disk,
+        hosts::mention(done.node)
     )
 }
 
@@ -223,7 +226,7 @@ fn summary(entries: &[TrashEntry]) -> String {
 
 fn note_silent_nodes(view: &TrashView) {
     if !view.silent_nodes.is_empty() {
-        let nodes = output::list(view.silent_nodes.iter().map(|node| format!("node {node}")));
+        let nodes = output::list(view.silent_nodes.iter().map(hosts::mention));
         output::note(&format!(
             "warning: this leaves out {nodes}, which does not answer or is older"
         ));
@@ -244,7 +247,7 @@ fn table(view: &TrashView) -> Table {
         table.row([
             &entry.id,
             &output::list(&entry.disks),
-            &entry.reason,
+            &output::sentence(&entry.reason),
             &hosts::name(entry.node),
             &format!("{} old", output::age(entry.content_at)),
             &output::bytes(entry.bytes),

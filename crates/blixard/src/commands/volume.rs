@@ -20,11 +20,10 @@ use super::vm::set::edit;
 use crate::failure::{Exit, Failure};
 use crate::support::confirmation::Confirmation;
 use crate::support::connect::NodeAddress;
-use crate::support::hosts;
-use crate::support::listing;
 use crate::support::output::{self, Output, Table};
 use crate::support::progress::{NodeBar, StatusLine};
 use crate::support::values;
+use crate::support::{hosts, listing};
 
 /// Interval at which the state of a volume is checked.
 const POLL: Duration = Duration::from_millis(100);
@@ -234,7 +233,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             let to = failover.fail_over(client, &volume.group()).await?.to;
             volume.show(
                 &client.volume(&volume.name).await?,
-                &format!("is on node {to}"),
+                &format!("is on {}", hosts::mention(to)),
             )
         }
     })
@@ -528,7 +527,7 @@ async fn move_to_pool(
             if let Some(failure) = &present.failure {
                 let text = format!(
                     "volume {name} cannot move to pool {pool}: {}",
-                    output::clean(failure)
+                    output::sentence(failure)
                 );
                 bail!(Failure::new(Exit::WaitFailed, text).next_step(next_step));
             }

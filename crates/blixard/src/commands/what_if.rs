@@ -45,7 +45,7 @@ fn staying_down(view: &WhatIfView) -> Vec<blixard_core::VmName> {
 }
 
 fn text(view: &WhatIfView) -> String {
-    let nodes = output::list(view.lost.iter().map(|node| format!("node {node}")));
+    let nodes = output::list(view.lost.iter().map(hosts::mention));
     let moving = view.vms.iter().filter(|vm| vm.to.is_some()).count();
     let mut text = format!(
         "without {nodes}: {moving} of {} running VMs would restart elsewhere\n",
@@ -72,7 +72,7 @@ fn text(view: &WhatIfView) -> String {
             &vm.priority,
             &to,
             &loss(vm),
-            &vm.reason.as_deref().unwrap_or_default(),
+            &output::sentence(vm.reason.as_deref().unwrap_or_default()),
         ]);
     }
     format!("{text}\n{}", table.render())

@@ -91,7 +91,7 @@ impl Session {
         let mut reply = Reply::default();
         if let Err(error) = self.fill(call, &mut reply).await {
             let text = blixard_runtime::secret::without_tickets(&format!("{error:#}"));
-            reply.error = Some((text, next_step_of(&error).unwrap_or_default()));
+            reply.error = Some((text, next_step_of(&error).unwrap_or_default().to_string()));
         }
         reply
     }

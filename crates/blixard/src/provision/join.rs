@@ -11,7 +11,7 @@ use futures::StreamExt;
 use serde::Serialize;
 
 use super::{Destination, Destinations, Machine, ReleaseFlag, Software, SshFlags, addresses};
-use crate::failure::{Exit, Failure, next_step_of};
+use crate::failure::{Exit, Failure, next_step_of, text_of};
 use crate::support::connect::NodeAddress;
 use crate::support::contexts::{ContextFile, ContextName, Entry};
 use crate::support::hosts;
@@ -125,7 +125,7 @@ fn note_findings(machine: &Machine, findings: &[Finding]) {
         if let Some(advice) = &finding.advice {
             text += &format!("; to do: {advice}");
         }
-        machine.note(&output::clean(&text));
+        machine.note(&output::sentence(text));
     }
 }
 
@@ -336,7 +336,7 @@ impl Addition {
         // The error is the result of the command.
         text(members).lines().for_each(output::note);
         for error in errors {
-            output::report(&format!("{error:#}"), next_step_of(&error).as_deref());
+            output::report_with_step(&text_of(&error), next_step_of(&error).as_ref());
         }
         Err(last)
     }

@@ -430,7 +430,8 @@ fn note_stale(node: NodeId) {
     };
     NOTED.call_once(|| {
         output::note(&format!(
-            "node {node} reaches no leader: using its last known state and roles{end}"
+            "{} reaches no leader: using its last known state and roles{end}",
+            hosts::mention(node)
         ));
     });
 }

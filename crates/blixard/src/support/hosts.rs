@@ -3,12 +3,13 @@
 //! The process has one directory of names. It is loaded before a command prints for people, and before a command line
 //! with a name is parsed a second time. Without it, all output has numbers.
 
+use std::borrow::Borrow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use blixard_api::{Client, ClientError, NodeNameView, NodeView};
 use blixard_client::internal::{is_number, publication_with_number};
-use blixard_core::{NodeId, Publication};
+use blixard_core::{NodeId, Publication, Text};
 use parking_lot::RwLock;
 
 use super::{output, values};
@@ -98,12 +99,21 @@ pub(crate) fn names<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
     output::list(nodes.into_iter().copied().map(name))
 }
 
-/// Replaces the numbers of nodes in a text of the product with the names of their hosts.
-pub(crate) fn in_text(text: &str) -> String {
-    let text = super::earlier_names::replaced(text);
+/// Returns the words for a host in a sentence: its name, or else `node` and the number.
+pub(crate) fn mention(node: impl Borrow<NodeId>) -> String {
+    mention_all([*node.borrow()])
+}
+
+/// Returns the words for a list of hosts in a sentence.
+pub(crate) fn mention_all(nodes: impl IntoIterator<Item = NodeId>) -> String {
+    with_names(&Text::of_nodes(nodes, ", "))
+}
+
+/// Returns a text with the names of the hosts that it mentions.
+pub(crate) fn with_names(text: &Text) -> String {
     match shown_directory() {
-        Some(directory) => directory.in_text(&text),
-        None => text,
+        Some(directory) => text.with_names(|node| directory.name(node)),
+        None => text.to_string(),
     }
 }
 

@@ -85,7 +85,7 @@ pub(crate) async fn for_each<Item>(
             _ => {}
         }
         if let Some(earlier) = last_error.replace(error) {
-            output::report(&earlier, None);
+            output::report(&earlier);
         }
     }
     match last_error {

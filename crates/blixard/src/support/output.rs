@@ -13,12 +13,13 @@ use anstream::stream::RawStream;
 use anstream::{AutoStream, ColorChoice};
 use anstyle::{AnsiColor, Style};
 use anyhow::Context;
+use blixard_core::Text;
 use blixard_runtime::secret::without_tickets;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
-use super::hosts;
-use crate::failure::{ErrorView, Failure, OutputClosed};
+use super::{earlier_names, hosts};
+use crate::failure::{self, ErrorView, Failure, OutputClosed};
 pub(crate) use blixard_client::internal::clean;
 pub(crate) use table::{STATE_COLUMN, Table};
 pub(crate) use units::{age, bytes, mebibytes, now, span, unix_ms};
@@ -106,11 +107,7 @@ impl Output {
     /// Prints the error that ends a command as text. With JSON or YAML, the error is also the command's result, unless
     /// it has printed another one.
     pub(crate) fn show_error(self, error: &ErrorView) {
-        let next_step = error.next_step.as_deref();
-        report(
-            &error.message,
-            next_step.filter(|_| !error.repeats_next_step()),
-        );
+        report_with_step(&error.text, error.further_step());
 
         let is_for_programs = matches!(self.format, OutputFormat::Json | OutputFormat::Yaml);
         if !is_for_programs || HAS_PRINTED.load(Ordering::Relaxed) {
@@ -147,7 +144,7 @@ impl Output {
         let text = match self.format {
             OutputFormat::Table => {
                 note_terminal();
-                with_host_names(&table(result))
+                table(result)
             }
             OutputFormat::Json => {
                 serde_json::to_string_pretty(result).context("encode the answer as JSON")? + "\n"
@@ -186,15 +183,6 @@ fn note_terminal() {
     let size = rustix::termios::tcgetwinsize(io::stdout());
     let width = size.map_or(0, |size| usize::from(size.ws_col));
     WIDTH.store(width, Ordering::Relaxed);
-}
-
-fn with_host_names(text: &str) -> String {
-    // The lines of a table have a gap, and their cells have the names already.
-    let with_names = |line: &str| match line.contains(GAP) {
-        true => line.to_owned(),
-        false => hosts::in_text(line),
-    };
-    text.split_inclusive('\n').map(with_names).collect()
 }
 
 fn one_per_line(names: &[impl ToString]) -> String {
@@ -266,25 +254,34 @@ pub(crate) fn output_result(result: io::Result<()>) -> anyhow::Result<()> {
 
 /// Writes a note to standard error, without tickets. Ignores failures, as there is no other place to report them.
 pub(crate) fn note(text: &str) {
-    let _ = writeln!(
-        io::stderr().lock(),
-        "{}",
-        without_tickets(&hosts::in_text(text))
-    );
+    let _ = writeln!(io::stderr().lock(), "{}", without_tickets(text));
 }
 
-/// Prints an error and the next step to standard error, as text.
-pub(crate) fn report(error: &dyn std::fmt::Display, next_step: Option<&str>) {
+/// Prints an error to standard error, for a command that goes on.
+pub(crate) fn report(error: &anyhow::Error) {
+    report_with_step(&failure::text_of(error), None);
+}
+
+/// Prints an error and the next step to standard error.
+pub(crate) fn report_with_step(error: &Text, next_step: Option<&Text>) {
     let is_coloured = wants_colour(&io::stderr());
     let label = |word, colour: AnsiColor| styled(word, colour.on_default().bold(), is_coloured);
-    note(&format!(
-        "{} {}",
-        label("error:", AnsiColor::Red),
-        clean(&format!("{error:#}"))
-    ));
+    let error = for_people(error);
+    note(&format!("{} {error}", label("error:", AnsiColor::Red)));
     if let Some(next_step) = next_step {
+        let next_step = for_people(next_step);
         note(&format!("{}  {next_step}", label("next:", AnsiColor::Cyan)));
     }
+}
+
+/// Returns a text of a node as people read it: with the names of hosts and commands, and without control characters.
+pub(crate) fn for_people(text: &Text) -> String {
+    clean(&earlier_names::replaced(&hosts::with_names(text)))
+}
+
+/// Does the same for a reason or advice that the API has as a plain string. Never pass the text of a user.
+pub(crate) fn sentence(released: impl ToString) -> String {
+    for_people(&Text::from_released(&released.to_string()))
 }
 
 /// Joins a list for one cell.

@@ -17,7 +17,7 @@ pub(crate) async fn confirm_losses(
         return Ok(());
     }
     for sentence in sentences {
-        output::note(&output::clean(sentence));
+        output::note(&output::sentence(sentence));
     }
     confirmation.ask(question).await
 }

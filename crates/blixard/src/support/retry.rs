@@ -37,14 +37,14 @@ pub(crate) async fn patiently<T>(
 pub(crate) fn cluster_client(client: &Client) -> ClusterClient {
     ClusterClient::new(client.clone()).on_progress(|progress| match progress {
         Progress::Retrying(error) => note_retry(CLUSTER, error),
-        Progress::Note(text) => output::note(text),
-        Progress::Failed(error) => output::report(error, None),
+        Progress::Note(text) => output::note(&output::sentence(text)),
+        Progress::Failed(error) => output::report(&anyhow::anyhow!("{error}")),
         _ => {}
     })
 }
 
 fn note_retry(what: &str, error: &ClientError) {
     let causes = Vec::from_iter(anyhow::Chain::new(error).map(ToString::to_string));
-    let reason = output::clean(&causes.join(": "));
+    let reason = output::sentence(&causes.join(": "));
     output::note(&format!("waiting for {what}: {reason}"));
 }

@@ -21,6 +21,7 @@ use super::graphs;
 use super::listing::{GAP, Listing};
 use super::state::{Action, Dashboard, Mode, Progress, TABS, Tab, console_command};
 use crate::commands::{status, vm};
+use crate::support::hosts;
 use crate::support::output::{self, STATE_COLUMN};
 
 /// Smallest screen, in columns and rows.
@@ -225,12 +226,12 @@ fn summary(dashboard: &Dashboard, width: usize) -> Vec<Line<'static>> {
     };
     let leader = cluster.leader.map_or_else(
         || "no leader".to_owned(),
-        |leader| format!("leader node {leader}"),
+        |leader| format!("leader {}", hosts::mention(leader)),
     );
     let identity = format!(
-        "{}, {leader}, seen by node {}",
+        "{}, {leader}, seen by {}",
         cluster.cluster_id.short(),
-        cluster.seen_by
+        hosts::mention(cluster.seen_by)
     );
     let (margin, style) = match dashboard.disconnected {
         Some(_) => ("unknown".to_owned(), Style::new().yellow()),

@@ -10,7 +10,7 @@ use ratatui::style::Stylize;
 use ratatui::text::Line;
 use ratatui::widgets::{Block, Borders, Paragraph, Sparkline, Widget, Wrap};
 
-use crate::support::output;
+use crate::support::{hosts, output};
 
 /// Time spans that the user can choose. Nodes keep two days.
 pub(super) const SPANS: [Duration; 3] = [
@@ -127,7 +127,7 @@ pub(super) fn draw(
     frame: &mut Buffer,
 ) {
     let subject = match &graphed.subject {
-        Subject::Node(node) => format!("node {node}"),
+        Subject::Node(node) => hosts::mention(node),
         Subject::Vm(name) => format!("VM {name}"),
     };
     let span = output::span(graphed.span.as_secs() * 1000);

@@ -36,7 +36,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::commands::vm::console::{self, End, Keyboard};
 use crate::failure::Exit;
 use crate::support::connect::NodeAddress;
-use crate::support::output;
+use crate::support::{hosts, output};
 use feed::Feed;
 use keys::{Decoder, Key};
 use paint::Painter;
@@ -230,8 +230,9 @@ impl Top {
                     let answer = client.migrate(&name, &Migrate::default()).await;
                     let answer = answer.map(|plan| {
                         format!(
-                            "VM {name} moves from node {} to node {}",
-                            plan.from, plan.to
+                            "VM {name} moves from {} to {}",
+                            hosts::mention(plan.from),
+                            hosts::mention(plan.to)
                         )
                     });
                     ActionResult::Done(Action::Migrate.command(&name), answer)

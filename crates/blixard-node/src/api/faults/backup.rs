@@ -1,7 +1,7 @@
 //! Faults of requests about backups, their targets and their restore.
 
 use blixard_api::{ErrorCode, Fault, FaultKind};
-use blixard_core::{Architecture, ImageName, NodeId, PointId, TargetName, VmName};
+use blixard_core::{Architecture, ImageName, NodeId, PointId, TargetName, VmName, text};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum BackupFault {
@@ -82,24 +82,28 @@ impl From<BackupFault> for Fault {
                 node,
                 reason,
             } => {
-                let problem = format!("target {target} on node {node}: {reason}");
+                let problem = text!("target {target} on {node}: {reason}", node);
                 let next_step =
                     format!("`blixard backup target show {target}` shows the location to check");
-                Self::new(FaultKind::Conflict, problem).with_hint(next_step)
+                Self::about_hosts(FaultKind::Conflict, problem).with_hint(next_step)
             }
             BackupFault::TargetIsSlow {
                 target,
                 node,
                 seconds,
             } => {
-                let problem =
-                    format!("target {target} has not answered node {node} within {seconds} s");
-                Self::new(FaultKind::Unknown, problem)
+                let problem = text!(
+                    "target {target} has not answered {node} within {seconds} s",
+                    node
+                );
+                Self::about_hosts(FaultKind::Unknown, problem)
             }
             BackupFault::RequestLimitReached { target, node } => {
-                let problem =
-                    format!("target {target} on node {node}: too many requests wait for targets");
-                Self::with_code(FaultKind::Conflict, ErrorCode::LimitReached, problem)
+                let problem = text!(
+                    "target {target} on {node}: too many requests wait for targets",
+                    node
+                );
+                Self::from_text(FaultKind::Conflict, ErrorCode::LimitReached, problem)
                     .then("try again later")
             }
             BackupFault::TakeoverNeedsName => {

@@ -1,7 +1,7 @@
 //! Faults of requests about the leadership of the cluster, and its recovery without a majority.
 
 use blixard_api::{ErrorCode, Fault, FaultKind};
-use blixard_core::NodeId;
+use blixard_core::{NodeId, text};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum ClusterFault {
@@ -34,12 +34,12 @@ impl From<ClusterFault> for Fault {
                 Self::new(FaultKind::Unavailable, problem).then("try again")
             }
             ClusterFault::NotAVoter(node) => {
-                let problem = format!("node {node} is not a voter, and cannot lead");
-                Self::new(FaultKind::Conflict, problem).then("see `blixard cluster status`")
+                let problem = text!("{node} is not a voter, and cannot lead", node);
+                Self::about_hosts(FaultKind::Conflict, problem).then("see `blixard cluster status`")
             }
             ClusterFault::SuccessorIsSilent(node) => {
-                let problem = format!("node {node} does not answer the leader");
-                Self::with_code(FaultKind::Conflict, ErrorCode::Unavailable, problem)
+                let problem = text!("{node} does not answer the leader", node);
+                Self::from_text(FaultKind::Conflict, ErrorCode::Unavailable, problem)
             }
             ClusterFault::VotersAreSilent => {
                 let problem = "no other voter answers the leader";
@@ -50,8 +50,9 @@ impl From<ClusterFault> for Fault {
                 Self::new(FaultKind::Unavailable, problem).then("see `blixard cluster status`")
             }
             ClusterFault::OtherElected { leader, wanted } => {
-                let problem = format!("node {leader} was elected in place of node {wanted}");
-                Self::new(FaultKind::Unavailable, problem).with_hint("run the command again")
+                let problem = text!("{leader} was elected in place of {wanted}", leader, wanted);
+                Self::about_hosts(FaultKind::Unavailable, problem)
+                    .with_hint("run the command again")
             }
             ClusterFault::NewestLogIsOnUnknownNode => {
                 let problem = "the node with the most up-to-date log is unknown to this node";

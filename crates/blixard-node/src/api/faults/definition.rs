@@ -2,7 +2,7 @@
 
 use blixard_api::first_boot::FirstBootError;
 use blixard_api::{Fault, FaultKind, VmBatch};
-use blixard_core::{NodeId, VmId, VmName, VolumeName};
+use blixard_core::{NodeId, VmId, VmName, VolumeName, text};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum DefinitionFault {
@@ -80,9 +80,11 @@ impl From<DefinitionFault> for Fault {
                 Self::invalid_field("steps", problem).then("send the second in another batch")
             }
             DefinitionFault::UpdateNodeIsSilent { node, vm } => {
-                let problem =
-                    format!("node {node} has the root disk of VM {vm}, and does not answer");
-                Self::new(FaultKind::Unavailable, problem)
+                let problem = text!(
+                    "{node} has the root disk of VM {vm}, and does not answer",
+                    node
+                );
+                Self::about_hosts(FaultKind::Unavailable, problem)
                     .then("start that node, or fail the VM over")
             }
             DefinitionFault::UpdateContinues(vm) => {

@@ -1,7 +1,7 @@
 //! Faults of requests about the USB and PCI devices of hosts.
 
 use blixard_api::{Fault, FaultKind};
-use blixard_core::NodeId;
+use blixard_core::{NodeId, text};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum DeviceFault {
@@ -12,8 +12,8 @@ impl From<DeviceFault> for Fault {
     fn from(fault: DeviceFault) -> Self {
         match fault {
             DeviceFault::Unusable { node, reason } => {
-                let problem = format!("node {node} cannot give this device to guests: {reason}");
-                Self::new(FaultKind::Conflict, problem)
+                let problem = text!("{node} cannot give this device to guests: {reason}", node);
+                Self::about_hosts(FaultKind::Conflict, problem)
             }
         }
     }

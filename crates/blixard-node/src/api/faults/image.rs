@@ -1,7 +1,7 @@
 //! Faults of requests about images, their uploads and their copies on nodes.
 
 use blixard_api::{ErrorCode, Fault, FaultKind};
-use blixard_core::{Architecture, BlobHash, ImageName, NodeId};
+use blixard_core::{Architecture, BlobHash, ImageName, NodeId, text};
 
 use crate::catalogs::{NOTE_CHARS_MAX, PullError};
 
@@ -67,8 +67,9 @@ impl From<ImageFault> for Fault {
             }
             ImageFault::NoRoom { reason } => Self::new(FaultKind::Conflict, reason),
             ImageFault::OnWitness(node) => {
-                let problem = format!("node {node} is a witness, which holds no images");
-                Self::new(FaultKind::Conflict, problem).then("ask another node, with --addr")
+                let problem = text!("{node} is a witness, which holds no images", node);
+                Self::about_hosts(FaultKind::Conflict, problem)
+                    .then("ask another node, with --addr")
             }
             ImageFault::Unusable { part, reason } => {
                 let problem = format!("the {part} cannot be used: {reason}");
@@ -80,14 +81,16 @@ impl From<ImageFault> for Fault {
                     .with_hint("choose that architecture, or another kernel")
             }
             ImageFault::CannotBePinned(node) => {
-                let problem = format!(
-                    "node {node} does not hold the image and shares none (p2p_enabled is false)"
+                let problem = text!(
+                    "{node} does not hold the image and shares none (p2p_enabled is false)",
+                    node
                 );
-                Self::new(FaultKind::Conflict, problem).then("import it there")
+                Self::about_hosts(FaultKind::Conflict, problem).then("import it there")
             }
             ImageFault::VerificationNotFound(node) => {
-                let problem = format!("node {node} has not verified the image since it started");
-                Self::new(FaultKind::NotFound, problem).with_hint("run `blixard image verify`")
+                let problem = text!("{node} has not verified the image since it started", node);
+                Self::about_hosts(FaultKind::NotFound, problem)
+                    .with_hint("run `blixard image verify`")
             }
             ImageFault::NoDiskToCompare(image) => {
                 let problem = format!("image {image} has no disk that could be compared");

@@ -1,7 +1,7 @@
 //! Faults of requests about the members of the cluster: their tokens, names, connections and removal.
 
 use blixard_api::{ErrorCode, Fault, FaultKind};
-use blixard_core::NodeId;
+use blixard_core::{NodeId, text};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum MemberFault {
@@ -21,20 +21,20 @@ impl From<MemberFault> for Fault {
     fn from(fault: MemberFault) -> Self {
         match fault {
             MemberFault::IsSilent { node, reason } => {
-                let problem = format!("node {node} does not answer: {reason}");
-                Self::new(FaultKind::Unavailable, problem)
+                let problem = text!("{node} does not answer: {reason}", node);
+                Self::about_hosts(FaultKind::Unavailable, problem)
             }
             MemberFault::IsQueriedNode(node) => {
-                let problem = format!("node {node} is the queried node itself");
-                Self::new(FaultKind::Conflict, problem).then("name another one")
+                let problem = text!("{node} is the queried node itself", node);
+                Self::about_hosts(FaultKind::Conflict, problem).then("name another one")
             }
             MemberFault::SilentAfterPing { seconds } => {
                 let problem = format!("no response within {seconds} s");
                 Self::new(FaultKind::Unavailable, problem)
             }
             MemberFault::RemovedNodeNotFound(node) => {
-                let problem = format!("node {node} was removed");
-                Self::new(FaultKind::NotFound, problem).with_hint("see `blixard host list`")
+                let problem = text!("{node} was removed", node);
+                Self::about_hosts(FaultKind::NotFound, problem).with_hint("see `blixard host list`")
             }
             MemberFault::NameTaken { name } => {
                 let problem = format!("another host is named {name} already");
@@ -46,13 +46,16 @@ impl From<MemberFault> for Fault {
                 Self::new(FaultKind::Conflict, problem).then("choose another name")
             }
             MemberFault::TrashIsUnlisted { node, risk } => {
-                let problem = format!("node {node} does not list its trash, which may have {risk}");
-                Self::new(FaultKind::Conflict, problem)
+                let problem = text!(
+                    "{node} does not list its trash, which may have {risk}",
+                    node
+                );
+                Self::about_hosts(FaultKind::Conflict, problem)
                     .then("try again when it answers, or add --force")
             }
             MemberFault::NoDashboard(node) => {
-                let problem = format!("node {node} serves no dashboard");
-                Self::new(FaultKind::Conflict, problem)
+                let problem = text!("{node} serves no dashboard", node);
+                Self::about_hosts(FaultKind::Conflict, problem)
                     .then("set ui.listen there, or run `blixard ui` without --node")
             }
             MemberFault::UselessToken => {

@@ -1,7 +1,7 @@
 //! Faults of requests about the routers of nodes, and clients in the private network.
 
 use blixard_api::{Fault, FaultKind};
-use blixard_core::NodeId;
+use blixard_core::{NodeId, text};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum NetworkFault {
@@ -21,8 +21,8 @@ impl From<NetworkFault> for Fault {
                     .with_hint("`blixard doctor` checks the host")
             }
             NetworkFault::NoRouter { node, reason } => {
-                let problem = format!("node {node} has no router: {reason}");
-                Self::new(FaultKind::Conflict, problem)
+                let problem = text!("{node} has no router: {reason}", node);
+                Self::about_hosts(FaultKind::Conflict, problem)
                     .with_hint("`blixard doctor` checks the host")
             }
             NetworkFault::SessionReplaced => {

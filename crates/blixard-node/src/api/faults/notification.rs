@@ -1,7 +1,7 @@
 //! Faults of requests about test messages to the recipients of notifications.
 
 use blixard_api::{Fault, FaultKind};
-use blixard_core::{NodeId, RecipientName};
+use blixard_core::{NodeId, RecipientName, text};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum NotificationFault {
@@ -24,14 +24,17 @@ impl From<NotificationFault> for Fault {
                 recipient,
                 reason,
             } => {
-                let problem = format!("node {node} failed to send to {recipient}: {reason}");
+                let problem = text!("{node} failed to send to {recipient}: {reason}", node);
                 let next_step =
                     format!("`blixard notify show {recipient}` shows the address to check");
-                Self::new(FaultKind::Conflict, problem).with_hint(next_step)
+                Self::about_hosts(FaultKind::Conflict, problem).with_hint(next_step)
             }
             NotificationFault::TestContinues { node, recipient } => {
-                let problem = format!("node {node} is still waiting for the server of {recipient}");
-                Self::new(FaultKind::Unknown, problem)
+                let problem = text!(
+                    "{node} is still waiting for the server of {recipient}",
+                    node
+                );
+                Self::about_hosts(FaultKind::Unknown, problem)
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Faults of requests about shares of files, and the tickets of documents.
 
 use blixard_api::{ErrorCode, Fault, FaultKind};
-use blixard_core::{BlobHash, DocumentName, NodeId, ShareId};
+use blixard_core::{BlobHash, DocumentName, NodeId, ShareId, text};
 use blixard_sharing::shares::ShareError;
 use blixard_transport::TicketError;
 
@@ -32,8 +32,9 @@ impl From<SharingFault> for Fault {
     fn from(fault: SharingFault) -> Self {
         match fault {
             SharingFault::ShareNotFound { node, share } => {
-                let problem = format!("node {node} has no share {share}");
-                Self::new(FaultKind::NotFound, problem).with_hint("see `blixard share list`")
+                let problem = text!("{node} has no share {share}", node);
+                Self::about_hosts(FaultKind::NotFound, problem)
+                    .with_hint("see `blixard share list`")
             }
             SharingFault::ListingNotFound(listing) => {
                 let problem = format!("listing {} is not on this node", listing.short());

@@ -1,7 +1,7 @@
 //! Faults of requests about the restore and the export of a VM's disks.
 
 use blixard_api::{ErrorCode, Fault, FaultKind};
-use blixard_core::{NodeId, VmName, VolumeName};
+use blixard_core::{NodeId, VmName, VolumeName, text};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum SnapshotFault {
@@ -14,12 +14,12 @@ impl From<SnapshotFault> for Fault {
     fn from(fault: SnapshotFault) -> Self {
         match fault {
             SnapshotFault::OwnNodeIsSilent { node, vm } => {
-                let problem = format!("node {node} does not answer, and has the disk of VM {vm}");
+                let problem = text!("{node} does not answer, and has the disk of VM {vm}", node);
                 let next_step = format!(
                     "start that node, run `blixard vm recover {vm}`, or restore a backup as a new \
                      VM, with --name"
                 );
-                Self::with_code(FaultKind::Conflict, ErrorCode::Unavailable, problem)
+                Self::from_text(FaultKind::Conflict, ErrorCode::Unavailable, problem)
                     .then(next_step)
             }
             SnapshotFault::OnAnotherImage(vm) => {

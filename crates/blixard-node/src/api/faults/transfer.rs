@@ -1,8 +1,8 @@
 //! Faults of requests about the transfers of images, and their limits.
 
 use blixard_api::{ErrorCode, Fault, FaultKind};
-use blixard_core::NodeId;
 use blixard_core::limits::BYTES_PER_S_MIN;
+use blixard_core::{NodeId, text};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum TransferFault {
@@ -18,19 +18,24 @@ impl From<TransferFault> for Fault {
     fn from(fault: TransferFault) -> Self {
         match fault {
             TransferFault::NotFound(node) => {
-                let problem = format!("node {node} has no transfer of the image");
-                Self::new(FaultKind::NotFound, problem).with_hint("see `blixard transfer list`")
+                let problem = text!("{node} has no transfer of the image", node);
+                Self::about_hosts(FaultKind::NotFound, problem)
+                    .with_hint("see `blixard transfer list`")
             }
             TransferFault::InUse { node, reason } => {
                 let next_step = "`blixard transfer pause` stops it";
-                let problem = format!("node {node} still fetches the image: {reason}; {next_step}");
-                Self::with_code(FaultKind::Conflict, ErrorCode::InUse, problem).with_hint(next_step)
+                let problem = text!(
+                    "{node} still fetches the image: {reason}; {next_step}",
+                    node
+                );
+                Self::from_text(FaultKind::Conflict, ErrorCode::InUse, problem).with_hint(next_step)
             }
             TransferFault::NodeSharesNoImages(node) => {
-                let problem = format!(
-                    "node {node} shares no images (p2p_enabled is false, or it is a witness)"
+                let problem = text!(
+                    "{node} shares no images (p2p_enabled is false, or it is a witness)",
+                    node
                 );
-                Self::new(FaultKind::Conflict, problem).then("import the image there")
+                Self::about_hosts(FaultKind::Conflict, problem).then("import the image there")
             }
             TransferFault::DeadlineOutOfRange { max_ms } => {
                 let problem = format!("a deadline is between 1 and {max_ms} milliseconds from now");

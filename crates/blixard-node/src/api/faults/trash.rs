@@ -1,7 +1,7 @@
 //! Faults of requests about the trash.
 
 use blixard_api::{ErrorCode, Fault, FaultKind};
-use blixard_core::{DiskId, EntryId, GroupName, ImageName, NodeId, ProjectName};
+use blixard_core::{DiskId, EntryId, GroupName, ImageName, NodeId, ProjectName, text};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum TrashFault {
@@ -48,25 +48,31 @@ impl From<TrashFault> for Fault {
                 Self::new(FaultKind::NotFound, problem).then("see `blixard trash list`")
             }
             TrashFault::NotFoundOnAnsweringNodes { name, silent } => {
-                let problem = format!(
-                    "the trash has nothing named {name:?}, but node {silent} does not answer"
+                let problem = text!(
+                    "the trash has nothing named {name:?}, but {silent} does not answer",
+                    silent
                 );
-                Self::new(FaultKind::NotFound, problem).then("see `blixard trash list`")
+                Self::about_hosts(FaultKind::NotFound, problem).then("see `blixard trash list`")
             }
             TrashFault::Unreadable { node, reason } => {
-                let problem = format!("read the trash of node {node}: {reason}");
-                Self::new(FaultKind::Conflict, problem).with_hint("see `blixard trash list`")
+                let problem = text!("read the trash of {node}: {reason}", node);
+                Self::about_hosts(FaultKind::Conflict, problem)
+                    .with_hint("see `blixard trash list`")
             }
             TrashFault::NotEmptied { node, reason } => {
                 let next_step = "see `blixard trash list`";
-                let problem =
-                    format!("node {node} has not emptied its trash: {reason}; {next_step}");
-                Self::new(FaultKind::Conflict, problem).with_hint(next_step)
+                let problem = text!(
+                    "{node} has not emptied its trash: {reason}; {next_step}",
+                    node
+                );
+                Self::about_hosts(FaultKind::Conflict, problem).with_hint(next_step)
             }
             TrashFault::DiskWithoutRecord { node, entry, disk } => {
                 let problem = "the cluster has no record of this disk";
-                let next_step =
-                    format!("import vms/trash/{entry}/{disk}/disk.qcow2 of node {node} by hand");
+                let next_step = text!(
+                    "import vms/trash/{entry}/{disk}/disk.qcow2 of {node} by hand",
+                    node
+                );
                 Self::new(FaultKind::Conflict, problem).then(next_step)
             }
             TrashFault::StillBeingDeleted(owner) => {
@@ -97,9 +103,10 @@ impl From<TrashFault> for Fault {
                 disk,
             } => {
                 let problem = format!("image {image} was deleted");
-                let next_step = format!(
-                    "import it again; node {node} may have its disk as \
-                     vms/trash/{entry}/{disk}.image"
+                let next_step = text!(
+                    "import it again; {node} may have its disk as \
+                     vms/trash/{entry}/{disk}.image",
+                    node
                 );
                 Self::with_code(FaultKind::Conflict, ErrorCode::ImageNotFound, problem)
                     .then(next_step)

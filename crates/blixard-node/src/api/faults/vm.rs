@@ -1,7 +1,7 @@
 //! Faults of requests about VMs and their guests.
 
 use blixard_api::{ErrorCode, Fault, FaultKind};
-use blixard_core::{NodeId, VmName};
+use blixard_core::{NodeId, VmName, text};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum VmFault {
@@ -57,10 +57,11 @@ impl From<VmFault> for Fault {
                 Self::with_code(FaultKind::NotFound, ErrorCode::VmNotFound, problem)
             }
             VmFault::UnknownWithoutLeader { node, vm } => {
-                let problem = format!(
-                    "node {node} reaches no leader, and its last known state has no VM named {vm}"
+                let problem = text!(
+                    "{node} reaches no leader, and its last known state has no VM named {vm}",
+                    node
                 );
-                Self::new(FaultKind::NoLeader, problem)
+                Self::about_hosts(FaultKind::NoLeader, problem)
             }
             VmFault::NoExplanationWithoutLeader => {
                 let problem = "the leader is unreachable, so the states of the nodes are unknown";
@@ -72,14 +73,16 @@ impl From<VmFault> for Fault {
                 Self::new(FaultKind::Conflict, problem).then(next_step)
             }
             VmFault::OwnNodeIsSilent { node, vm, reason } => {
-                let problem = format!("node {node}, which has vm {vm}, is unreachable: {reason}");
-                Self::new(FaultKind::Unavailable, problem)
+                let problem = text!("{node}, which has vm {vm}, is unreachable: {reason}", node);
+                Self::about_hosts(FaultKind::Unavailable, problem)
             }
             VmFault::SuspendingNodeIsSilent { node, vm } => {
-                let problem =
-                    format!("node {node} does not answer, so it cannot save the guest of VM {vm}");
+                let problem = text!(
+                    "{node} does not answer, so it cannot save the guest of VM {vm}",
+                    node
+                );
                 let next_step = format!("see `blixard vm show {vm}`");
-                Self::with_code(FaultKind::Conflict, ErrorCode::Unavailable, problem)
+                Self::from_text(FaultKind::Conflict, ErrorCode::Unavailable, problem)
                     .then(next_step)
             }
             VmFault::NotRunning { vm } => {

@@ -170,10 +170,7 @@ impl Detach {
             _ if points.is_empty() => format!("VM {vm} has nothing attached\n"),
             Ok(_) => format!("VM {vm} no longer has {ids}\n"),
             Err(unreachable) => {
-                output::note(&format!(
-                    "warning: {}",
-                    output::clean(&unreachable.to_string())
-                ));
+                output::note(&format!("warning: {}", output::sentence(unreachable)));
                 format!("VM {vm} loses {ids} when its node is back\n")
             }
         };
@@ -199,7 +196,7 @@ pub(super) async fn list(client: &Client, vm: &VmName, output: Output) -> anyhow
                 &view.state,
                 &output::bytes(view.fetched_bytes),
                 &output::list(view.disks.iter().map(|disk| &disk.serial)),
-                &view.failure.as_deref().unwrap_or("-"),
+                &output::sentence(view.failure.as_deref().unwrap_or("-")),
             ]);
         }
         table.render()

@@ -96,7 +96,10 @@ impl Listing {
             match backups {
                 Ok(backups) => listing.add(Some(target), backups),
                 Err(ClientError::Fault(fault)) if listing.unread.len() + 1 < targets.len() => {
-                    output::note(&format!("warning: {}", output::clean(&fault.to_string())));
+                    output::note(&format!(
+                        "warning: {}",
+                        output::for_people(&fault.message_text())
+                    ));
                     listing.unread.push(target.clone());
                 }
                 Err(error) => return Err(error.into()),

@@ -222,7 +222,7 @@ async fn add(client: &Client, arguments: Add) -> anyhow::Result<()> {
         Err(error) => vec![format!("the target has not passed a test: {error}")],
     };
     for warning in &warnings {
-        output::note(&format!("warning: {}", output::clean(warning)));
+        output::note(&format!("warning: {}", output::sentence(warning)));
     }
 
     let mut text =

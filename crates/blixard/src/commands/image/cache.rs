@@ -29,7 +29,7 @@ pub(super) async fn show(
         if views.is_empty() {
             bail!(Failure::new(
                 Exit::NotFound,
-                format!("there is no node {node} in the cluster")
+                format!("there is no {} in the cluster", hosts::mention(node))
             ));
         }
     }
@@ -47,7 +47,7 @@ fn image_names(views: &[NodeCacheView]) -> Vec<ImageName> {
 /// Returns why an image stays, or when it is evicted.
 pub(super) fn why(cached: &CachedView) -> String {
     match (&cached.stays, cached.goes) {
-        (Some(reason), _) => format!("stays: {reason}"),
+        (Some(reason), _) => format!("stays: {}", output::sentence(reason)),
         (None, Some(place)) => format!("goes as number {place} when room is needed"),
         (None, None) => String::new(),
     }
@@ -57,7 +57,7 @@ fn caches(views: &[NodeCacheView]) -> String {
     let mut table = Table::new(&["HOST", "IMAGE", "SIZE", "LAST USED", "WHY"]);
     for view in views {
         let note = match (&view.silent, view.max_bytes) {
-            (Some(reason), _) => reason.clone(),
+            (Some(reason), _) => output::sentence(reason),
             (None, Some(limit)) => format!("limit {}", output::bytes(limit)),
             (None, None) => "no limit".to_owned(),
         };
@@ -92,7 +92,10 @@ pub(super) async fn collect(
     let node = collected.node;
     let freed = output::bytes(collected.freed_bytes);
     let used = output::bytes(collected.used_bytes);
-    let text = format!("node {node} freed {freed}; its images use {used}\n");
+    let text = format!(
+        "{} freed {freed}; its images use {used}\n",
+        hosts::mention(node)
+    );
     output.show(&collected, |_| text, |_| vec![node])
 }
 
@@ -108,9 +111,15 @@ pub(super) async fn pin(
     let answer = serde_json::json!({ "image": name, "node": node, "pinned": is_pinned });
     let text = match is_pinned {
         true => {
-            format!("image {name} is pinned on node {node}, which fetches it if it has no copy\n")
+            format!(
+                "image {name} is pinned on {}, which fetches it if it has no copy\n",
+                hosts::mention(node)
+            )
         }
-        false => format!("image {name} is unpinned on node {node}, which may evict it\n"),
+        false => format!(
+            "image {name} is unpinned on {}, which may evict it\n",
+            hosts::mention(node)
+        ),
     };
     output.show(&answer, |_| text, |_| vec![name.clone()])
 }
@@ -202,8 +211,8 @@ fn ensure_intact(name: &ImageName, views: &[VerificationView]) -> anyhow::Result
     let lost: Vec<NodeId> = lost.map(|view| view.node).collect();
     if !lost.is_empty() {
         let text = format!(
-            "the copy of image {name} on node {} is damaged, and no other node has it",
-            output::list(lost)
+            "the copy of image {name} on {} is damaged, and no other node has it",
+            hosts::mention_all(lost)
         );
         bail!(Failure::new(Exit::Damaged, text).next_step(IMPORT_AGAIN));
     }
@@ -214,7 +223,10 @@ fn ensure_intact(name: &ImageName, views: &[VerificationView]) -> anyhow::Result
         let why = failed.failure.as_deref().unwrap_or_default();
         bail!(Failure::new(
             Exit::Failure,
-            format!("node {} could not read image {name}: {why}", failed.node)
+            format!(
+                "{} could not read image {name}: {why}",
+                hosts::mention(failed.node)
+            )
         ));
     }
     Ok(())

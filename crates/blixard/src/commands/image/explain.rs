@@ -113,7 +113,7 @@ fn held_copy(image: &ImageView, node: NodeId, caches: &[NodeCacheView]) -> Copy 
 fn why_cached(image: &ImageView, node: NodeId, caches: &[NodeCacheView]) -> Option<String> {
     let cache = caches.iter().find(|cache| cache.node == node)?;
     if let Some(reason) = &cache.silent {
-        return Some(reason.clone());
+        return Some(output::sentence(reason));
     }
     let cached = cache
         .images
@@ -140,7 +140,10 @@ fn queued_copy(image: &ImageView, node: NodeId, queued: &QueuedView, wanted: u8)
         QueuedState::Queued => ("queued", "it waits for its turn".to_owned()),
         QueuedState::Running => (
             "running",
-            format!("from nodes {}", output::list(&queued.holders)),
+            format!(
+                "from {}",
+                hosts::mention_all(queued.holders.iter().copied())
+            ),
         ),
         QueuedState::Paused => ("paused", "until it is resumed".to_owned()),
         QueuedState::Failed => ("failed", String::new()),
@@ -166,7 +169,7 @@ fn text(copies: &[Copy]) -> String {
             &copy.state,
             &done,
             &total,
-            &copy.why,
+            &output::sentence(&copy.why),
         ]);
     }
     if copies.is_empty() {

@@ -10,7 +10,7 @@ use blixard_router::{DOMAIN, devices, frames, laptop};
 use blixard_transport::tunnel::Stream;
 
 use crate::failure::{Exit, Failure};
-use crate::support::{interrupt, output};
+use crate::support::{hosts, interrupt, output};
 
 /// Bounds of the wait before the next attempt to connect.
 const RETRY_WAIT_MIN: Duration = Duration::from_millis(100);
@@ -52,13 +52,13 @@ pub(in crate::commands) async fn run(client: &Client) -> anyhow::Result<()> {
                 "this client has a new address: run the command again"
             );
             output::note(&format!(
-                "this host is {address} in the private network, through node {}; Ctrl-C ends",
-                joined.node
+                "this host is {address} in the private network, through {}; Ctrl-C ends",
+                hosts::mention(joined.node)
             ));
             let reason = frames::carry(&device, stream).await;
             output::note(&format!(
-                "the connection to node {} has ended ({reason}); connecting again",
-                joined.node
+                "the connection to {} has ended ({reason}); connecting again",
+                hosts::mention(joined.node)
             ));
             tokio::time::sleep(RETRY_WAIT_MIN).await;
         }

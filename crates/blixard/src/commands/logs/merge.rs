@@ -11,8 +11,8 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use super::source::{NodeLine, Source};
-use crate::failure::{Exit, Failure};
-use crate::support::output;
+use crate::failure::{Exit, Failure, text_of};
+use crate::support::{hosts, output};
 
 /// Most requests at once. A node accepts 256 of one client.
 const REQUESTS_MAX: usize = 64;
@@ -42,8 +42,11 @@ pub(super) struct Merge<'a> {
 }
 
 fn note_missing(node: NodeId, error: ClientError) {
-    let why = output::clean(&format!("{:#}", anyhow::Error::from(error)));
-    output::note(&format!("warning: lines of node {node} are missing: {why}"));
+    let why = output::for_people(&text_of(&error.into()));
+    output::note(&format!(
+        "warning: lines of {} are missing: {why}",
+        hosts::mention(node)
+    ));
 }
 
 fn note_clock(source: &Source) {
@@ -53,7 +56,8 @@ fn note_clock(source: &Source) {
         let seconds = ms.unsigned_abs() as f64 / 1000.0;
         let side = if ms > 0 { "ahead of" } else { "behind" };
         output::note(&format!(
-            "the clock of node {node} is {seconds:.1} s {side} this host's; its times are corrected"
+            "the clock of {} is {seconds:.1} s {side} this host's; its times are corrected",
+            hosts::mention(node)
         ));
     }
 }
@@ -97,7 +101,7 @@ impl<'a> Merge<'a> {
         {
             let failure = Failure::new(
                 Exit::NotFound,
-                format!("there is no node {node} in the cluster"),
+                format!("there is no {} in the cluster", hosts::mention(node)),
             );
             return Err(failure
                 .next_step("`blixard cluster status` lists the nodes")
@@ -248,7 +252,10 @@ async fn next_lines(
             Err(error) if !may_pass(&error) => return (source, Err(error)),
             Err(error) if was_connected => note_missing(source.node, error),
             Ok(()) if !was_connected => {
-                output::note(&format!("node {} answers; its lines follow", source.node));
+                output::note(&format!(
+                    "{} answers; its lines follow",
+                    hosts::mention(source.node)
+                ));
                 note_clock(&source);
             }
             Ok(()) if may_wait || source.has_earlier_lines() || !source.lines.is_empty() => {}

@@ -17,9 +17,8 @@ use clap::{Args, Subcommand};
 
 use crate::failure::{Exit, Failure};
 use crate::support::connect::NodeAddress;
-use crate::support::hosts;
 use crate::support::output::{self, Output, unix_ms};
-use crate::support::{times, values};
+use crate::support::{hosts, times, values};
 use merge::Merge;
 use source::NodeLine;
 
@@ -235,7 +234,7 @@ fn line_text(NodeLine { node, line, .. }: &NodeLine) -> String {
     let mut text = format!(
         "{}  {}  ",
         humantime::format_rfc3339_millis(blixard_runtime::clock::system_time(line.at)),
-        hosts::in_text(&format!("node {node}"))
+        hosts::mention(node)
     );
     let _ = match &line.guest {
         Some(vm) => write!(text, "vm {vm} | {}", plain_text(&line.message)),

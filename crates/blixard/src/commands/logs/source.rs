@@ -7,7 +7,7 @@ use blixard_api::{Client, ClientError, Fault, FaultKind, LogLine, LogSearch, Nod
 use blixard_core::{NodeId, UnixMs};
 use serde::Serialize;
 
-use crate::support::output;
+use crate::support::{hosts, output};
 
 /// Longest wait for a node that the cluster already knows to be unreachable.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -94,7 +94,7 @@ impl Source {
             let sent = output::now();
             let Ok(page) = tokio::time::timeout(limit, client.node_log(self.node, &probe)).await
             else {
-                let message = format!("node {} is unreachable", self.node);
+                let message = format!("{} is unreachable", hosts::mention(self.node));
                 return Err(Fault::new(FaultKind::Unavailable, message).into());
             };
             let page = page?;

@@ -135,7 +135,7 @@ impl Display {
     fn show(&mut self, view: &OperationView) {
         for part in &view.finished_parts {
             if self.printed_parts.insert(part.clone()) {
-                output::note(&format!("done: {}", output::clean(part)));
+                output::note(&format!("done: {}", output::sentence(part)));
             }
         }
         let Some(progress) = &view.progress else {
@@ -145,13 +145,13 @@ impl Display {
             && !self.has_warned
         {
             self.has_warned = true;
-            output::note(&format!("warning: {}", output::clean(warning)));
+            output::note(&format!("warning: {}", output::sentence(warning)));
         }
         let label = match &view.vm {
             Some(vm) => format!("VM {vm}: {}", progress.step),
             None => format!("{}: {}", view.description, progress.step),
         };
-        self.set(&label, progress);
+        self.set(&output::sentence(label), progress);
     }
 
     fn set(&mut self, label: &str, progress: &OperationProgress) {

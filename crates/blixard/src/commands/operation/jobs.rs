@@ -86,7 +86,7 @@ pub(in crate::commands) async fn begin_restore(
         begun => begun?,
     };
     for note in &view.notes {
-        output::note(&output::clean(note));
+        output::note(&output::sentence(note));
     }
     if view.vm_id.is_none() {
         let mut follower = Follower::start(client).await?;

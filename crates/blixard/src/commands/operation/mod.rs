@@ -112,7 +112,7 @@ async fn follow_to_end(
 }
 
 fn sentence(view: &OperationView, end: &str) -> String {
-    format!("the {} {end}\n", output::clean(&view.description))
+    format!("the {} {end}\n", output::sentence(&view.description))
 }
 
 fn duration_text(view: &OperationView) -> String {
@@ -132,10 +132,10 @@ fn table(operations: &[OperationView]) -> String {
         table.row([
             &view.id,
             &view.state,
-            &view.by,
+            &output::sentence(&view.by),
             &output::age(view.begun_at),
             &duration_text(view),
-            &text,
+            &output::sentence(text),
         ]);
     }
     table.render()
@@ -144,34 +144,34 @@ fn table(operations: &[OperationView]) -> String {
 fn details(view: &OperationView) -> String {
     let mut table = Table::of_pairs();
     table.row([&"id", &view.id]);
-    table.row([&"operation", &view.description]);
+    table.row([&"operation", &output::sentence(&view.description)]);
     if let Some(parent) = view.parent {
         table.row([&"part of", &parent]);
     }
     table.row([&"state", &view.state]);
-    table.row([&"by", &view.by]);
+    table.row([&"by", &output::sentence(&view.by)]);
     table.row([&"begun", &format!("{} ago", output::age(view.begun_at))]);
     table.row([&"took", &duration_text(view)]);
     for part in &view.finished_parts {
-        table.row([&"done", part]);
+        table.row([&"done", &output::sentence(part)]);
     }
 
     if let Some(progress) = &view.progress {
-        table.row([&"step", &progress.step]);
+        table.row([&"step", &output::sentence(&progress.step)]);
         if progress.bytes_total > 0 {
             let done = output::bytes(progress.bytes_done);
             let total = output::bytes(progress.bytes_total);
             table.row([&"progress", &format!("{done} of {total}")]);
         }
         if let Some(warning) = &progress.warning {
-            table.row([&"warning", warning]);
+            table.row([&"warning", &output::sentence(warning)]);
         }
         if let Some(obstacle) = &progress.obstacle {
-            table.row([&"obstacle", obstacle]);
+            table.row([&"obstacle", &output::sentence(obstacle)]);
         }
     }
     if let Some(failure) = &view.failure {
-        table.row([&"reason", &failure.message]);
+        table.row([&"reason", &output::sentence(&failure.message)]);
     }
     table.render()
 }

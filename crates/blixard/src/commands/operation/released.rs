@@ -99,7 +99,7 @@ pub(in crate::commands) async fn rebalance(
         let begun = follower.client().migrate(&vm, &request).await?;
         let followed = Followed::Released(None, ReleasedWork::Migration(vm, begun));
         let view = follower.until_success(&followed).await?;
-        output::note(&format!("done: {}", view.description));
+        output::note(&format!("done: {}", output::sentence(&view.description)));
     }
 
     let staying = plan.iter().filter(|line| line.to.is_none());

@@ -48,16 +48,16 @@ impl PingResult {
                 let address = ping.address.as_deref().unwrap_or("an unknown address");
                 let time = milliseconds(ping.round_trip_us);
                 format!(
-                    "{}: node {} answered within {time}, {} at {address}\n",
+                    "{}: {} answered within {time}, {} at {address}\n",
                     self.number,
-                    ping.peer,
+                    hosts::mention(ping.peer),
                     path_name(ping.path)
                 )
             }
             (None, failure) => format!(
                 "{}: {}\n",
                 self.number,
-                output::clean(failure.as_deref().unwrap_or_default())
+                output::sentence(failure.as_deref().unwrap_or_default())
             ),
         }
     }
@@ -95,10 +95,10 @@ pub(super) async fn ping(
     }
     output::note(&summary(count, &times));
     if times.is_empty() {
-        let message = format!("node {} did not answer", route.peer);
+        let message = format!("{} did not answer", hosts::mention(route.peer));
         let next_step = format!(
-            "`blixard doctor` looks for the reason, and `blixard peer list` shows the connection to node {}",
-            route.peer
+            "`blixard doctor` looks for the reason, and `blixard peer list` shows the connection to {}",
+            hosts::mention(route.peer)
         );
         return Err(Failure::new(Exit::Unreachable, message)
             .next_step(next_step)
@@ -155,7 +155,7 @@ pub(super) fn paths(view: &PathsView) -> String {
         ]);
     }
     let reason = match &view.reason {
-        Some(reason) => format!("No better path: {}.\n", output::clean(reason)),
+        Some(reason) => format!("No better path: {}.\n", output::sentence(reason)),
         None => {
             "The direct path with the shortest round trip is used. If two are close, IPv6 is preferred.\n".to_owned()
         }

@@ -38,7 +38,7 @@ fn why(queued: &QueuedView) -> String {
 }
 
 fn state_reason(queued: &QueuedView) -> String {
-    let failure = queued.failed().unwrap_or_default();
+    let failure = output::sentence(queued.failed().unwrap_or_default());
     match (queued.state, queued.retry_in_ms) {
         (QueuedState::Failed, Some(ms)) => format!("{failure} (retry in {})", output::span(ms)),
         (QueuedState::Failed, None) => format!("{failure} (no retry until it is resumed)"),
@@ -105,7 +105,7 @@ pub(crate) fn table(views: &[NodeTransfersView]) -> Table {
                 &"",
                 &"",
                 &"",
-                silent,
+                &output::sentence(silent),
             ]);
         }
     }
@@ -127,7 +127,7 @@ pub(super) fn stats(views: &[NodeTransfersView]) -> String {
                 &"",
                 &"",
                 &"",
-                silent,
+                &output::sentence(silent),
             ]);
             continue;
         }

@@ -226,8 +226,8 @@ fn drain_advice(steps: &[Step]) -> Option<String> {
             .as_ref()
             .filter(|names| !names.is_empty())?;
         Some(format!(
-            "A drain of node {} would leave {} there.\n",
-            step.node,
+            "A drain of {} would leave {} there.\n",
+            hosts::mention(step.node),
             output::list(names)
         ))
     });

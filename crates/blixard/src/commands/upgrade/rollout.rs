@@ -45,7 +45,10 @@ pub(super) async fn run(client: &Client, upgrade: Upgrade) -> anyhow::Result<()>
     while let Some(step) = remaining_steps(client, &software).await?.first() {
         check_accepted(step, &accepted)?;
         let Some(machine) = machines.remove(&step.node) else {
-            bail!(changed(format!("node {} has changed meanwhile", step.node)));
+            bail!(changed(format!(
+                "{} has changed meanwhile",
+                hosts::mention(step.node)
+            )));
         };
 
         let context = || format!("upgrade {}", machine.destination());
@@ -97,7 +100,10 @@ async fn check_again(
 ) -> anyhow::Result<()> {
     let steps = remaining_steps(client, software).await?;
     let Some(step) = steps.iter().find(|step| step.node == node) else {
-        bail!(changed(format!("node {node} has changed meanwhile")));
+        bail!(changed(format!(
+            "{} has changed meanwhile",
+            hosts::mention(node)
+        )));
     };
     Ok(check_accepted(step, accepted)?)
 }
@@ -110,8 +116,8 @@ fn outdated_nodes(mut nodes: Vec<NodeView>, software: &Software) -> Result<Vec<N
         .find(|node| Release::of(&node.version) > release)
     {
         let message = format!(
-            "node {} runs {}, which is newer than {}",
-            newer.id,
+            "{} runs {}, which is newer than {}",
+            hosts::mention(newer.id),
             output::clean(&newer.version),
             software.version
         );
@@ -202,8 +208,8 @@ fn interruption_by(step: &Step) -> Option<String> {
         return None;
     }
     Some(format!(
-        "While node {} restarts, {}",
-        step.node,
+        "While {} restarts, {}",
+        hosts::mention(step.node),
         effects.join("; and ")
     ))
 }
@@ -232,8 +238,10 @@ async fn await_return(client: &Client, id: NodeId, release: Release) -> anyhow::
         }
     };
     let Ok(result) = tokio::time::timeout(RETURN_TIME_MAX, wait).await else {
-        let message =
-            format!("node {id} runs, but the cluster does not list it as ready with {release}");
+        let message = format!(
+            "{} runs, but the cluster does not list it as ready with {release}",
+            hosts::mention(id)
+        );
         bail!(Failure::new(Exit::WaitFailed, message).next_step(
             "run `blixard doctor` on its host, then repeat this command; no further host was changed"
         ));

@@ -17,7 +17,10 @@ pub(super) fn rows(options: &VmOptionsView) -> Vec<(&'static str, String)> {
         rows.push(("backup failed", failure_text(failure)));
     }
     if let Some(obstacle) = &options.backup_obstacle {
-        rows.push(("next backup", format!("none: {obstacle}")));
+        rows.push((
+            "next backup",
+            format!("none: {}", output::sentence(obstacle)),
+        ));
     }
     if let Some(at) = options.next_backup_at {
         rows.push(("next backup", time_or_due(at)));
@@ -31,7 +34,7 @@ pub(super) fn rows(options: &VmOptionsView) -> Vec<(&'static str, String)> {
         rows.push(("last verification", text));
     }
     if let Some(obstacle) = &options.snapshot_obstacle {
-        rows.push(("snapshots fail", obstacle.clone()));
+        rows.push(("snapshots fail", output::sentence(&obstacle)));
     }
     if !options.attachments.is_empty() {
         rows.push(("attached", output::list(&options.attachments)));
@@ -40,7 +43,11 @@ pub(super) fn rows(options: &VmOptionsView) -> Vec<(&'static str, String)> {
 }
 
 fn failure_text(failure: &BackupFailure) -> String {
-    format!("{} ago: {}", output::age(failure.at), failure.reason)
+    format!(
+        "{} ago: {}",
+        output::age(failure.at),
+        output::sentence(&failure.reason)
+    )
 }
 
 /// Returns a row for each setting that a VM does not have by its own definition.

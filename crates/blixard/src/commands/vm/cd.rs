@@ -150,7 +150,7 @@ fn text(
         None => format!("VM {vm}: CD drive {drive} is empty\n"),
     };
     if let Some(reason) = not_live {
-        let reason = output::clean(reason);
+        let reason = output::sentence(reason);
         text += &format!("not yet changed in the running guest: {reason}\n");
     }
     text

@@ -18,9 +18,8 @@ use super::super::image::{self, ImageArgument};
 use super::properties::{Properties, ReleasedProperties};
 use super::{Waiting, released};
 use crate::failure::Failure;
-use crate::support::hosts;
 use crate::support::output::{self, Output};
-use crate::support::values;
+use crate::support::{hosts, values};
 
 /// Arguments of `blixard vm create`.
 #[derive(Debug, Args)]
@@ -134,9 +133,9 @@ async fn created(
             // The command has said itself what it has found in the user data.
             let warnings = defined.iter().flat_map(|defined| &defined.warnings);
             if request.definition.first_boot.user_data.is_none() {
-                warnings.for_each(|warning| {
-                    crate::support::output::note(&format!("warning: {warning}"))
-                });
+                for warning in warnings {
+                    output::note(&format!("warning: {}", output::sentence(warning)));
+                }
             }
             return defined
                 .and_then(|defined| defined.vm)

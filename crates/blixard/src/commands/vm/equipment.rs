@@ -2,7 +2,8 @@
 
 use blixard_api::{DiskPoolView, VmDeviceView, VmOptionsView};
 
-use super::super::pool;
+use crate::commands::pool;
+use crate::support::output;
 
 /// Returns the rows. Those with nothing to say have an empty value.
 pub(super) fn rows(options: &VmOptionsView) -> [(&'static str, String); 2] {
@@ -16,7 +17,7 @@ pub(super) fn rows(options: &VmOptionsView) -> [(&'static str, String); 2] {
 
 fn device_text(VmDeviceView { name, problem, .. }: &VmDeviceView) -> String {
     match problem {
-        Some(problem) => format!("{name} ({problem})"),
+        Some(problem) => format!("{name} ({})", output::sentence(problem)),
         None => name.to_string(),
     }
 }

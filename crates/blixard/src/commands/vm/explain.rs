@@ -22,7 +22,7 @@ pub(super) fn text(view: &ExplainView, all: bool) -> String {
     fitting.sort_by_key(|verdict| (verdict.rank, verdict.node));
 
     let place = match view.node {
-        Some(node) => format!("VM {} is on node {node}", view.vm),
+        Some(node) => format!("VM {} is on {}", view.vm, hosts::mention(node)),
         None => format!("VM {} is on no node yet", view.vm),
     };
     let counts = format!("{} of {} nodes fit", fitting.len(), view.verdicts.len());
@@ -30,7 +30,7 @@ pub(super) fn text(view: &ExplainView, all: bool) -> String {
     if let Some(obstacle) = &view.obstacle {
         head.push_str(&format!(
             "its node is lost, and it cannot fail over: {}\n",
-            output::clean(obstacle)
+            output::sentence(obstacle)
         ));
     }
     if all || view.verdicts.len() <= NODES_LISTED {
@@ -60,7 +60,7 @@ fn list<'a>(verdicts: impl Iterator<Item = &'a &'a VerdictView>) -> String {
         table.row([
             &hosts::name(verdict.node),
             &if verdict.fits { "yes" } else { "no" },
-            &verdict.text,
+            &output::sentence(&verdict.text),
         ]);
     }
     table.render()
@@ -84,7 +84,7 @@ fn summary(excluded: &[&VerdictView]) -> String {
         } else {
             format!("{} nodes", nodes.len())
         };
-        table.row([&count, &reason, &examples(&nodes)]);
+        table.row([&count, &output::sentence(reason), &examples(&nodes)]);
     }
     table.render()
 }

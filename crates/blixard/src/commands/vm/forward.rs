@@ -135,9 +135,7 @@ async fn accept(listener: &TcpListener, target: &str) -> (TcpStream, SocketAddr)
     loop {
         match listener.accept().await {
             Ok(accepted) => return accepted,
-            Err(error) => {
-                output::report(&anyhow!("accept a connection to {target}: {error}"), None)
-            }
+            Err(error) => output::report(&anyhow!("accept a connection to {target}: {error}")),
         }
         tokio::time::sleep(ACCEPT_RETRY).await;
     }
@@ -160,7 +158,6 @@ where
         if let Err(error) = handled.await {
             output::report(
                 &error.context(format!("the connection from {peer} to {target} failed")),
-                None,
             );
         }
     };

@@ -207,7 +207,7 @@ impl Import {
         // The command has said itself what it has found in the user data.
         if request.definition.first_boot.user_data.is_none() {
             for warning in &imported.warnings {
-                output::note(&format!("warning: {warning}"));
+                output::note(&format!("warning: {}", output::sentence(warning)));
             }
         }
 

@@ -118,7 +118,9 @@ impl Moved {
                 .map(|ms| format!(", with a pause of {ms} ms"))
                 .unwrap_or_default();
             return format!(
-                "VM {vm} has moved from node {from} to node {to} in {:.1} s{pause}",
+                "VM {vm} has moved from {} to {} in {:.1} s{pause}",
+                hosts::mention(from),
+                hosts::mention(to),
                 ms as f64 / 1000.0
             );
         }
@@ -131,14 +133,19 @@ impl Moved {
         };
         let disks = (*disk_mib > 0).then(|| {
             format!(
-                "node {to} copies what the guest has written to {}",
+                "{} copies what the guest has written to {}",
+                hosts::mention(to),
                 output::mebibytes(*disk_mib)
             )
         });
-        let all = [format!("VM {vm} {verb} from node {from} to node {to}{way}")]
-            .into_iter()
-            .chain(disks)
-            .chain(notes.clone());
+        let all = [format!(
+            "VM {vm} {verb} from {} to {}{way}",
+            hosts::mention(from),
+            hosts::mention(to)
+        )]
+        .into_iter()
+        .chain(disks)
+        .chain(notes.iter().map(output::sentence));
         Vec::from_iter(all).join("; ")
     }
 }
@@ -157,8 +164,9 @@ async fn move_and_wait(client: &Client, name: &VmName, request: &Migrate) -> any
     let followed = Followed::Released(plan.id.map(Into::into), work);
     if let Some(failure) = follower.until(&followed, |_| false).await?.failure {
         let message = format!(
-            "VM {name} has not left node {}: {}",
-            plan.from, failure.message
+            "VM {name} has not left {}: {}",
+            hosts::mention(plan.from),
+            failure.message
         );
         bail!(Failure::new(follower.exit(), message).code(failure.code));
     }
@@ -179,7 +187,10 @@ async fn move_and_wait(client: &Client, name: &VmName, request: &Migrate) -> any
     moved.pause_ms = pause_after_vacating(client, name, &moved.plan).await;
     if follower.was_interrupted {
         let to = moved.plan.to;
-        let message = format!("interrupted too late: VM {name} has moved to node {to}");
+        let message = format!(
+            "interrupted too late: VM {name} has moved to {}",
+            hosts::mention(to)
+        );
         bail!(Failure::new(Exit::Interrupted, message));
     }
     Ok(moved)

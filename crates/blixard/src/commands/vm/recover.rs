@@ -64,7 +64,7 @@ impl Arguments {
         let mut vms = client.vms(false).await?;
         vms.retain(|vm| vm.node == Some(host));
         if vms.is_empty() {
-            output::note(&format!("Node {host} has no VMs."));
+            output::note(&format!("{} has no VMs.", hosts::mention(host)));
         }
         let recover = async |vm: &blixard_api::VmView| {
             let stays_off = self.no_start || vm.desired.power == Power::Off;
@@ -168,7 +168,7 @@ fn place_of(copy: &DiskCopyView) -> String {
 /// Returns the place of a copy for a sentence.
 fn place_in_text(copy: &DiskCopyView) -> String {
     match copy.node {
-        Some(node) => format!("node {node}"),
+        Some(node) => hosts::mention(node),
         None => place_of(copy),
     }
 }
@@ -224,6 +224,7 @@ fn describe(view: &VmRecoveryView) -> String {
     let Some(problem) = &view.problem else {
         return format!("VM {name} has its disks, so there is nothing to recover.\n");
     };
+    let problem = output::sentence(problem);
     let mut text = format!("VM {name} cannot start: {problem}.\n\n");
     if view.copies.is_empty() {
         return text + "No node and no target has a copy.\n";
@@ -247,7 +248,7 @@ fn describe(view: &VmRecoveryView) -> String {
 
         if let Some(obstacle) = &copy.obstacle {
             let verdict = if copy.is_unknown { "read" } else { "used" };
-            let obstacle = output::clean(obstacle);
+            let obstacle = output::sentence(obstacle);
             let place = place_in_text(copy);
             obstacles += &format!("The {kind} on {place} cannot be {verdict}: {obstacle}.\n");
         }
@@ -274,7 +275,10 @@ fn question(view: &VmRecoveryView, chosen: &DiskCopyView) -> String {
         text += &format!("VM {name} changes to image {image}, on which that copy lies. ");
     }
     if let Some(node) = view.silent_node {
-        text += &format!("If node {node} is still on, VM {name} runs twice. ");
+        text += &format!(
+            "If {} is still on, VM {name} runs twice. ",
+            hosts::mention(node)
+        );
     }
     if chosen.kind == DiskCopyKind::Empty {
         return text + "Continue with an empty disk?";

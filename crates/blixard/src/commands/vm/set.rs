@@ -497,7 +497,7 @@ fn text(
     if let Some(reason) = not_live {
         text += &format!(
             "not changed in the running guest: {}\n",
-            output::clean(reason)
+            output::sentence(reason)
         );
     }
     for difference in differences {
@@ -512,7 +512,7 @@ fn text(
                 text += &format!(
                     "the guest does not have device {}: {}\n",
                     device.name,
-                    output::clean(problem)
+                    output::sentence(problem)
                 );
             }
         }

@@ -85,6 +85,11 @@ pub(crate) fn state(view: &VmView) -> &str {
     }
 }
 
+/// Says why HA is at risk, and what to do.
+fn gap_text(gap: &ProtectionGap) -> String {
+    output::sentence(format!("{}; {}", gap.reason, gap.advice))
+}
+
 /// Explains the state of a VM. For an unknown one, it begins with the phase and the age of the last report.
 fn reason(view: &VmView) -> Option<String> {
     let last_report = view
@@ -94,12 +99,12 @@ fn reason(view: &VmView) -> Option<String> {
     let moving = view
         .options
         .moving_to
-        .map(|node| format!("moving to node {node}"));
+        .map(|node| format!("moving to {}", hosts::mention(node)));
     last_report
         .into_iter()
-        .chain(reason)
+        .chain(reason.map(output::sentence))
         .chain(moving)
-        .chain(view.options.recovery.clone())
+        .chain(view.options.recovery.as_ref().map(output::sentence))
         .reduce(|report, reason| format!("{report}; {reason}"))
 }
 
@@ -124,7 +129,7 @@ pub(crate) fn progress(view: &VmView, speed: Option<u64>) -> String {
 /// Returns ` on node N`, or nothing if the vm is not placed.
 pub(super) fn on_node(view: &VmView) -> String {
     view.node
-        .map_or_else(String::new, |node| format!(" on node {node}"))
+        .map_or_else(String::new, |node| format!(" on {}", hosts::mention(node)))
 }
 
 fn transfer_text(transfer: &TransferView) -> String {
@@ -142,7 +147,7 @@ fn transfer_text(transfer: &TransferView) -> String {
         many => text.push_str(&format!(" from {many} nodes")),
     }
     if let Some(failure) = failure {
-        text.push_str(&format!(" (last attempt: {failure})"));
+        text.push_str(&format!(" (last attempt: {})", output::sentence(failure)));
     }
     text
 }
@@ -177,7 +182,7 @@ pub(super) fn fallback_warning(view: &VmView) -> Option<String> {
         "VM {} runs {}; `blixard doctor --host {}` says why",
         view.name,
         fallbacks(view)?,
-        view.node?
+        hosts::name(view.node?)
     ))
 }
 
@@ -185,13 +190,12 @@ fn gap_of(view: &VmView) -> Option<&ProtectionGap> {
     view.options.protection.as_ref()?.gap.as_ref()
 }
 
-fn gap_text(gap: &ProtectionGap) -> String {
-    format!("HA is at risk: {}; {}", gap.reason, gap.advice)
-}
-
 /// Returns a line that says why the HA of a VM is at risk, or nothing.
 pub(super) fn gap_note(view: &VmView) -> String {
-    gap_of(view).map_or_else(String::new, |gap| output::clean(&gap_text(gap)) + "\n")
+    match gap_of(view) {
+        Some(gap) => format!("HA is at risk: {}\n", gap_text(gap)),
+        None => String::new(),
+    }
 }
 
 /// Formats all details of a vm.
@@ -379,7 +383,7 @@ fn optional_rows(table: &mut Table, view: &VmView) {
         .protection
         .as_ref()
         .map(|protection| match &protection.gap {
-            Some(gap) => format!("at risk: {}; {}", gap.reason, gap.advice),
+            Some(gap) => format!("at risk: {}", gap_text(gap)),
             None => "active".to_owned(),
         });
     let card = options.network.as_ref();
@@ -557,7 +561,7 @@ pub(crate) fn table(vms: &[VmView], usage: &Usage) -> Table {
             &output::age(vm.created_at),
             &address(vm).unwrap_or_default(),
             &reason(vm)
-                .or_else(|| Some(gap_of(vm)?.reason.clone()))
+                .or_else(|| Some(output::sentence(&gap_of(vm)?.reason)))
                 .into_iter()
                 .chain(fallbacks(vm).map(str::to_owned))
                 .reduce(|reason, fallbacks| format!("{reason}; {fallbacks}"))

@@ -61,7 +61,7 @@ impl Outcome {
         }
         if !self.is_cancelled.get() {
             self.bar.iter().for_each(ByteBar::remove);
-            output::report(&anyhow::Error::from(error), None);
+            output::report(&anyhow::Error::from(error));
         }
     }
 }

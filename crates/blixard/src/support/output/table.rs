@@ -6,24 +6,9 @@ use std::sync::atomic::Ordering;
 use anstyle::Style;
 
 use super::{GAP, IS_COLOURED, WIDTH, clean, style_of_state, styled};
-use crate::support::hosts;
 
 /// Name of the column whose words are coloured by their meaning: green for good, red for failed.
 pub(crate) const STATE_COLUMN: &str = "STATE";
-/// Heads of the columns, and names of the rows, with texts of users. All other cells get the names of hosts.
-const USER_TEXTS: [&str; 11] = [
-    "NAME",
-    "KEY",
-    "LABELS",
-    "NOTE",
-    "ZONE",
-    "OBJECT",
-    "name",
-    "description",
-    "labels",
-    "cloud-init",
-    "cmdline",
-];
 /// Style of table heads.
 const BOLD: Style = Style::new().bold();
 /// Minimum width of the last column, in characters, when a table is cut to fit.
@@ -64,17 +49,13 @@ impl Table {
     /// Adds a row. Cells may contain text from other sources: control characters are escaped. An empty cell shows as
     /// `-`.
     pub(crate) fn row<const N: usize>(&mut self, cells: [&dyn std::fmt::Display; N]) {
-        let mut row: Vec<String> = Vec::with_capacity(N);
-        for (column, cell) in cells.iter().enumerate() {
-            let title = match self.has_head {
-                true => self.rows[0].get(column),
-                false => row.first(),
-            };
+        let mut row = Vec::with_capacity(N);
+        for cell in cells {
             let text = clean(&cell.to_string());
-            row.push(match title {
-                _ if text.is_empty() => "-".to_owned(),
-                Some(title) if USER_TEXTS.contains(&title.as_str()) => text,
-                _ => hosts::in_text(&text),
+            row.push(if text.is_empty() {
+                "-".to_owned()
+            } else {
+                text
             });
         }
         self.rows.push(row);
