@@ -123,7 +123,7 @@ impl Storage {
     /// Returns all steps of this node.
     pub fn tasks(&self, state: &State) -> BTreeSet<NodeStep> {
         self.receivers.forget_others(state);
-        let mut steps = state.tasks_of(self.context.me);
+        let mut steps = state.steps_of(self.context.me);
         steps.extend(self.migrations.steps(state));
         steps.extend(self.attachments.steps());
         steps
@@ -151,12 +151,24 @@ impl Storage {
     }
 
     /// Follows the migration or suspension of a VM to its end.
-    pub async fn follow_move(&self, vm: VmId) -> io::Result<Repeat> {
+    pub async fn follow_migration(&self, vm: VmId) -> io::Result<Repeat> {
         self.migrations.follow(vm).await
     }
 
-    /// Makes an attempt at the work on a volume or replica, after `failures` failed attempts.
+    #[doc(hidden)]
+    #[deprecated(since = "0.5.0", note = "renamed to `follow_migration`")]
+    pub async fn follow_move(&self, vm: VmId) -> io::Result<Repeat> {
+        self.follow_migration(vm).await
+    }
+
+    #[doc(hidden)]
+    #[deprecated(since = "0.5.0", note = "renamed to `attempt_disk_step`")]
     pub async fn attempt_duty(&self, step: DiskStep, failures: u32) -> io::Result<Repeat> {
+        self.attempt_disk_step(step, failures).await
+    }
+
+    /// Makes an attempt at the work on a volume or replica, after `failures` failed attempts.
+    pub async fn attempt_disk_step(&self, step: DiskStep, failures: u32) -> io::Result<Repeat> {
         let context = &self.context;
         let report = match step {
             DiskStep::Replicate(group) => return self.copier.update(group).await,

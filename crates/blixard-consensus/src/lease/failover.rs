@@ -91,8 +91,10 @@ fn ms_between(earlier: Instant, later: Instant) -> u64 {
 
 /// Fails VMs over whenever this node leads. `ask` gets the point of a VM's replica from its node, within a time limit.
 /// Never returns.
-pub async fn move_vms<E: Environment, Point>(raft: Raft<E>, ask: impl Fn(NodeId, VmId) -> Point)
-where
+pub async fn fail_over_vms<E: Environment, Point>(
+    raft: Raft<E>,
+    ask: impl Fn(NodeId, VmId) -> Point,
+) where
     Point: Future<Output = Option<CopyAge>>,
 {
     let mut applied = raft.watch();

@@ -13,7 +13,10 @@ mod failover;
 mod grants;
 mod holder;
 
-pub use failover::move_vms;
+pub use failover::fail_over_vms;
+// The name in release 0.4.0.
+#[doc(hidden)]
+pub use failover::fail_over_vms as move_vms;
 pub(crate) use grants::Grants;
 pub use grants::fence_nodes;
 pub use holder::{LeaseHost, hold, request};

@@ -1,4 +1,4 @@
-//! Names that public items had in release 0.1.0. Programs that use them still compile.
+//! Names that public items had in earlier releases. Programs that use them still compile.
 
 #![allow(
     missing_docs,
@@ -12,7 +12,8 @@ use crate::cluster::{Capacity, Resources};
 use crate::member::RecoveryRefusal;
 use crate::placement::RefusalReason;
 use crate::reconcile::LocalImage;
-use crate::{EventKind, History, ImageId, NodeId, State};
+use crate::steps::NodeStep;
+use crate::{DiskStep, EventKind, History, ImageId, NodeId, State};
 
 impl Capacity {
     #[deprecated(since = "0.2.0", note = "renamed to `allocatable`")]
@@ -46,6 +47,16 @@ impl State {
     #[deprecated(since = "0.2.0", note = "renamed to `copies_elsewhere`")]
     pub fn copies_beside(&self, image: ImageId, node: NodeId) -> usize {
         self.copies_elsewhere(image, node)
+    }
+
+    #[deprecated(since = "0.5.0", note = "renamed to `disk_steps`")]
+    pub fn disk_duties(&self, me: NodeId) -> BTreeSet<DiskStep> {
+        self.disk_steps(me)
+    }
+
+    #[deprecated(since = "0.5.0", note = "renamed to `steps_of`")]
+    pub fn tasks_of(&self, me: NodeId) -> BTreeSet<NodeStep> {
+        self.steps_of(me)
     }
 }
 

@@ -32,7 +32,7 @@ pub enum DiskStep {
 
 impl State {
     /// Returns all steps that a node has for volumes and replicas.
-    pub fn disk_duties(&self, me: NodeId) -> BTreeSet<DiskStep> {
+    pub fn disk_steps(&self, me: NodeId) -> BTreeSet<DiskStep> {
         let mut steps = BTreeSet::new();
         for (id, volume) in volumes_on(self, me) {
             if !volume.is_made && has_source_on(self, volume, me) {

@@ -90,8 +90,8 @@ impl NodeStep {
 
 impl State {
     /// Returns the steps of a node, apart from those of its [migrations](super::FollowedMigrations).
-    pub fn tasks_of(&self, me: NodeId) -> BTreeSet<NodeStep> {
-        let mut steps = BTreeSet::from_iter(self.disk_duties(me).into_iter().map(NodeStep::Disk));
+    pub fn steps_of(&self, me: NodeId) -> BTreeSet<NodeStep> {
+        let mut steps = BTreeSet::from_iter(self.disk_steps(me).into_iter().map(NodeStep::Disk));
         for vm in self.vms_on(me).filter(|vm| !vm.desired.deleting) {
             if let Some(job) = self.points_of(vm.id).next_job() {
                 steps.insert(NodeStep::Job(vm.id, job.id.into()));

@@ -13,7 +13,7 @@
 //! files.rs       the folders of disks and replicas, and the trash
 //! stamps.rs      the stamps of own disks, and their reports
 //! replicas.rs    the updates of replicas
-//! duties.rs      the work of nodes on volumes, promotions, moves and old disks
+//! disk_steps.rs  the work of nodes on volumes, promotions, moves and old disks
 //! jobs.rs        snapshots, backups with their retention, and restores
 //! snapshots.rs   schedules and readers of snapshots
 //! pools.rs       the pool of each host, its failures, and the moves of files into and out of it
@@ -30,7 +30,7 @@
 
 mod advice;
 mod clocks;
-mod duties;
+mod disk_steps;
 mod files;
 mod found;
 mod found_with_old_pools;

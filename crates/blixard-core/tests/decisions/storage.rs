@@ -1,4 +1,4 @@
-//! Volumes, replicas and failovers, with nodes that carry out their duties on a model of their files.
+//! Volumes, replicas and failovers, with nodes that carry out their steps on a model of their files.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -255,8 +255,8 @@ impl World {
         self.expected.insert(disk, content);
     }
 
-    fn carry_out(&mut self, node: NodeId, duty: DiskStep) {
-        let report = match duty {
+    fn carry_out(&mut self, node: NodeId, disk_step: DiskStep) {
+        let report = match disk_step {
             DiskStep::Create(volume) => {
                 self.write(node, volume);
                 StorageReport::VolumeMade(volume)
@@ -332,7 +332,7 @@ impl World {
             DiskStep::Replicate(id) => return self.replicate(node, id),
             _ => return,
         };
-        assert!(self.report(node, report), "{duty:?} of node {node}");
+        assert!(self.report(node, report), "{disk_step:?} of node {node}");
     }
 
     fn replicate(&mut self, node: NodeId, id: DiskId) {
@@ -426,7 +426,7 @@ impl World {
         self.ask(Change::Move(MigrationChange::Begin(vm_id(vm), migration)))
     }
 
-    pub(crate) fn work(&mut self, node: NodeId, duties_max: usize) {
+    pub(crate) fn work(&mut self, node: NodeId, steps_max: usize) {
         if self.present().contains(&node) {
             self.run_guests(node);
             self.state
@@ -435,9 +435,9 @@ impl World {
                 .clone()
                 .into_iter()
                 .for_each(|(vm, migration)| self.take_step(node, vm, migration));
-            for duty in self.state.disk_duties(node).into_iter().take(duties_max) {
-                if self.state.disk_duties(node).contains(&duty) {
-                    self.carry_out(node, duty);
+            for disk_step in self.state.disk_steps(node).into_iter().take(steps_max) {
+                if self.state.disk_steps(node).contains(&disk_step) {
+                    self.carry_out(node, disk_step);
                 }
             }
         }
@@ -676,7 +676,7 @@ fn the_rpo_is_read_as_people_write_it() {
 }
 
 /// Takes steps of a kind with two arguments each, and then deletes everything. `run_guests` compares each disk with
-/// what was written last, and a duty fails if its file is missing.
+/// what was written last, and a step fails if its file is missing.
 fn play(steps: &[(u8, u8, u8)]) {
     let mut world = World::with_replica();
     for (kind, a, b) in steps.iter().copied() {
@@ -766,7 +766,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_order_of_requests_and_duties_loses_or_leaves_a_disk(steps in prop::collection::vec((0..34_u8, 1..4_u8, 1..5_u8), 200)) {
+    fn no_order_of_requests_and_steps_loses_or_leaves_a_disk(steps in prop::collection::vec((0..34_u8, 1..4_u8, 1..5_u8), 200)) {
         play(&steps);
     }
 }

@@ -97,9 +97,9 @@ impl Availability {
     }
 
     /// Moves the VMs of fenced nodes whenever this node leads. Never returns.
-    pub(crate) async fn move_vms(self) {
+    pub(crate) async fn fail_over_vms(self) {
         let AvailabilityServices { raft, storage, .. } = &self.inner.services;
-        lease::move_vms(raft.clone(), |node, vm| {
+        lease::fail_over_vms(raft.clone(), |node, vm| {
             storage.queries.copy_age(node, vm, POINT_TIMEOUT)
         })
         .await;

@@ -319,7 +319,7 @@ impl Services {
         });
         tasks.keep("lease", self, |node| node.availability.hold());
         tasks.keep("fences", self, |node| lease::fence_nodes(node.core.raft));
-        tasks.keep("failover", self, |node| node.availability.move_vms());
+        tasks.keep("failover", self, |node| node.availability.fail_over_vms());
         tasks.keep("guards", self, |node| {
             may_start(node.signals.begin.subscribe()).then(|()| node.availability.instruct_guards())
         });

@@ -41,8 +41,8 @@ async fn attempt(
     match step {
         NodeStep::Job(vm, id) => storage.attempt_job(vm, id, failures).boxed().await,
         NodeStep::Schedules => storage.begin_due_job().boxed().await,
-        NodeStep::Disk(step) => storage.attempt_duty(step, failures).boxed().await,
-        NodeStep::Moves(vm) => storage.follow_move(vm).boxed().await,
+        NodeStep::Disk(step) => storage.attempt_disk_step(step, failures).boxed().await,
+        NodeStep::Moves(vm) => storage.follow_migration(vm).boxed().await,
         NodeStep::Attachments(vm) => storage.attachments.update(vm).boxed().await,
         NodeStep::Relocate(disk) => storage.pools.relocate(disk).boxed().await,
         NodeStep::Stamp(disk) => storage.update_stamp(disk).boxed().await,

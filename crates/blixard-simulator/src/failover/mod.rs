@@ -56,7 +56,7 @@ fn start_tasks(world: &Arc<World>, raft: &Raft, number: u64) {
     };
     drop(runtime::spawn(lease::hold(raft.clone(), host)));
     drop(runtime::spawn(lease::fence_nodes(raft.clone())));
-    drop(runtime::spawn(lease::move_vms(raft.clone(), ask)));
+    drop(runtime::spawn(lease::fail_over_vms(raft.clone(), ask)));
     drop(runtime::spawn(holder::instruct_guards(
         world.clone(),
         raft.clone(),

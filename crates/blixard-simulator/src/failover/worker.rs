@@ -37,7 +37,7 @@ pub(super) async fn run(world: Arc<World>, raft: Raft, number: u64) {
     let lister = worker.clone();
     let list = move |state: &State| {
         let me = lister.me();
-        let mut steps = state.tasks_of(me);
+        let mut steps = state.steps_of(me);
         lister.with_files(|host| steps.extend(host.followed.tasks(state, me)));
         steps
     };

@@ -49,12 +49,12 @@ pub(super) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
             }
         }
         Change::ReportStorage { node, report } => {
-            let duties = state
+            let disk_steps = state
                 .nodes
                 .keys()
-                .flat_map(|node| state.disk_duties(*node).into_iter().map(|it| (*node, it)));
-            let reports: Vec<_> = duties
-                .filter_map(|(node, duty)| Some((node, result(duty, node, state)?)))
+                .flat_map(|node| state.disk_steps(*node).into_iter().map(|it| (*node, it)));
+            let reports: Vec<_> = disk_steps
+                .filter_map(|(node, disk_step)| Some((node, result(disk_step, node, state)?)))
                 .collect();
             if !reports.is_empty() {
                 (*node, *report) = reports[node.0 as usize % reports.len()].clone();
@@ -65,9 +65,9 @@ pub(super) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
     }
 }
 
-/// Returns what a node reports when it has carried out a duty.
-fn result(duty: DiskStep, node: NodeId, state: &State) -> Option<StorageReport> {
-    Some(match duty {
+/// Returns what a node reports when it has carried out a step.
+fn result(disk_step: DiskStep, node: NodeId, state: &State) -> Option<StorageReport> {
+    Some(match disk_step {
         DiskStep::Create(volume) => StorageReport::VolumeMade(volume),
         DiskStep::Release(volume, vm) => StorageReport::VolumeReleased(volume, vm),
         DiskStep::Delete(disk) => StorageReport::Deleted(disk, state.replica(disk, node)?),

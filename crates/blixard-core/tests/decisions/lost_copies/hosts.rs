@@ -294,11 +294,11 @@ impl World {
                 );
             }
         }
-        for task in self.state.tasks_of(node) {
+        for task in self.state.steps_of(node) {
             match task {
                 // An earlier task may have ended this one.
-                NodeStep::Disk(duty) if self.state.disk_duties(node).contains(&duty) => {
-                    self.carry_out(node, duty);
+                NodeStep::Disk(disk_step) if self.state.disk_steps(node).contains(&disk_step) => {
+                    self.carry_out(node, disk_step);
                 }
                 NodeStep::Stamp(disk) if self.state.is_stamp_due(disk, node) => {
                     self.update_stamp(node, disk);

@@ -44,9 +44,9 @@ impl World {
             MigrationStage::Copying if !migration.is_live => MigrationStep::ShutDown,
             MigrationStage::Stopping => return,
             _ => {
-                let duties = self.state.disk_duties(to);
-                let is_blocked = |duty: &DiskStep| matches!(duty, DiskStep::Vacate(_));
-                if duties.iter().any(is_blocked) {
+                let disk_steps = self.state.disk_steps(to);
+                let is_blocked = |disk_step: &DiskStep| matches!(disk_step, DiskStep::Vacate(_));
+                if disk_steps.iter().any(is_blocked) {
                     return;
                 }
                 let mut point = None;
@@ -74,8 +74,8 @@ impl World {
         self.propose(node, Change::ReportStorage { node, report });
     }
 
-    pub(super) fn carry_out(&mut self, node: NodeId, duty: DiskStep) {
-        match duty {
+    pub(super) fn carry_out(&mut self, node: NodeId, disk_step: DiskStep) {
+        match disk_step {
             DiskStep::Create(volume) => {
                 if !self.hosts[&node].disks.contains_key(&volume) {
                     if self.place_for(node, volume).is_none() {
