@@ -104,6 +104,17 @@ pub struct RecoveryOptions {
 }
 
 impl RecoveryOptions {
+    /// Returns the best replica from which the VM can continue.
+    fn usable_replica(&self) -> Option<&CopyPlace> {
+        let usable = self
+            .candidates
+            .iter()
+            .filter(|candidate| candidate.recovery.is_ok());
+        usable
+            .map(|candidate| &candidate.place)
+            .find(|place| matches!(place, CopyPlace::Replica(_)))
+    }
+
     /// Returns the best copy that a command can use now.
     pub fn best(&self) -> Option<&Candidate> {
         let mut candidates = self.candidates.iter();
@@ -211,9 +222,16 @@ impl State {
         let name = &vm.name;
         if let Some(best) = options.best() {
             let place = &best.place;
-            return Some(format!(
-                "{problem}: `blixard vm recover {name}` continues from {place}"
-            ));
+            let advice = format!("{problem}: `blixard vm recover {name}` continues from");
+            // The state has the stamps of snapshots and backups, but only its node knows how new a replica is.
+            if matches!(place, CopyPlace::Snapshot(..) | CopyPlace::Backup(..))
+                && let Some(replica) = options.usable_replica()
+            {
+                return Some(format!(
+                    "{advice} {replica}, or from {place} if that is newer"
+                ));
+            }
+            return Some(format!("{advice} {place}"));
         }
 
         let mut advice =

@@ -219,6 +219,20 @@ fn a_vm_does_not_start_in_an_old_pool() {
 }
 
 #[test]
+fn the_advice_does_not_put_a_backup_before_a_replica_of_unknown_age() {
+    let world = World::after(&[
+        Create(1),
+        SetReplicas(1, 1),
+        Settle,
+        BackupIsDue(1, 1),
+        Dies(1),
+    ]);
+    let advice = world.advice();
+    let choice = "continues from the replica on node 2, or from a backup on nas if that is newer";
+    assert!(advice.ends_with(choice), "{advice}");
+}
+
+#[test]
 fn a_lost_disk_stays_lost_and_its_last_backup_outlives_an_empty_start() {
     let mut world = mended(
         "an empty disk in place of a backup",
