@@ -25,6 +25,14 @@ impl State {
         label.or(self.host_names.get(&id)).map(String::as_str)
     }
 
+    /// Returns the name of a node's host, unless another host has the same name.
+    pub fn unique_node_name(&self, id: NodeId) -> Option<&str> {
+        let name = self.node_name(id)?;
+        let mut others = self.nodes.keys().filter(|other| **other != id);
+        let is_shared = others.any(|other| self.node_name(*other) == Some(name));
+        (!is_shared).then_some(name)
+    }
+
     /// Returns the member with this key.
     pub fn node_of(&self, endpoint: &EndpointId) -> Option<&Node> {
         self.nodes.values().find(|node| node.endpoint == *endpoint)

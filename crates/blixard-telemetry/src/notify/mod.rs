@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use blixard_consensus::Raft;
-use blixard_core::{Actor, Change, Command, NodeId, Notification, Recipient, RecipientName};
+use blixard_core::{Actor, Change, Command, NodeId, Notification, Recipient, RecipientName, Text};
 use blixard_outbound::{Message, Retry, SendError};
 use blixard_runtime::clock;
 use futures::StreamExt;
@@ -107,7 +107,7 @@ impl Notifier {
             .read(|state| state.cluster)
             .context("find the cluster's id")?;
         let destination = Destination::parse(recipient)?;
-        let message = Message::test(cluster, self.me, clock::now());
+        let message = self.with_host_names(Message::test(cluster, self.me, clock::now()));
 
         let send = async move {
             let count = destination.addresses().len();
@@ -248,6 +248,15 @@ impl Notifier {
         name
     }
 
+    /// Puts the names of hosts into a message, because its reader has no client that could do so.
+    fn with_host_names(&self, mut message: Message) -> Message {
+        let text = Text::from_released(&message.text);
+        message.text = self
+            .raft
+            .read(|state| text.with_names(|node| state.unique_node_name(node)));
+        message
+    }
+
     async fn send(&self, name: &RecipientName, notification: Notification, addresses: Vec<usize>) {
         let Some(cluster) = self.raft.read(|state| state.cluster) else {
             return;
@@ -264,9 +273,8 @@ impl Notifier {
         let text = notification.text.clone();
         let results = match destination {
             Ok(destination) => {
-                destination
-                    .send(Message::of(cluster, notification), addresses.clone())
-                    .await
+                let message = self.with_host_names(Message::of(cluster, notification));
+                destination.send(message, addresses.clone()).await
             }
             Err(error) => vec![Err(error)],
         };
