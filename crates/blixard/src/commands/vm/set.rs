@@ -279,9 +279,11 @@ impl Set {
             let error = match client.put_definition(&self.name, &request).await {
                 Ok(mut defined) => {
                     let own = released.differences(&request.definition);
-                    defined
-                        .differences
-                        .retain(|made| own.iter().any(|asked| asked.property == made.property));
+                    // The node turns a flag such as `--ha=off` into an exception from the VM's policies.
+                    defined.differences.retain(|made| {
+                        made.property == "ignore_policies"
+                            || own.iter().any(|asked| asked.property == made.property)
+                    });
                     return Ok((
                         defined.vm.context("the node's response has no VM")?,
                         defined.differences,
