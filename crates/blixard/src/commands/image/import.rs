@@ -3,7 +3,9 @@
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
-use blixard_api::{Client, ClientError, ComparedView, FaultKind, ImageSource, ImageView};
+use blixard_api::{
+    Client, ClientError, ComparedView, ErrorCode, FaultKind, ImageSource, ImageView,
+};
 use blixard_client::import::{
     Importer, Purpose, Upload, locate, name_after, name_of_file, reference_of, usual_architecture,
 };
@@ -214,53 +216,63 @@ async fn from_vm(node: &NodeAddress, vm: &VmName, mut import: Import) -> anyhow:
     node.ask(async |client| {
         // The disk of a project's VM stays in that project.
         let client = &super::client_for(client, vm);
-        if client
-            .images()
-            .await?
-            .iter()
-            .any(|image| image.name == name)
-        {
-            bail!(
-                Failure::new(Exit::Conflict, format!("an image named {name} exists"))
-                    .next_step("choose another --name")
-            );
-        }
-        let vm = client.vm(vm).await?;
-        let disk = folder.path().join("disk.qcow2");
-        disk_export::export(client, &vm, (None, None), &disk).await?;
-        let image = client.image(&vm.image).await?;
-        import.architecture = image.architecture.parse().ok();
-        let Manifest::Kernel {
-            kernel,
-            initrd,
-            cmdline,
-            ..
-        } = image.manifest
-        else {
-            import.disk = Some(disk);
-            return Ok(());
-        };
-
-        import.root = Some(disk);
-        import.cmdline = Some(cmdline);
-        for (word, part, path) in [
-            ("kernel", Some(kernel), &mut import.kernel),
-            ("initrd", initrd, &mut import.initrd),
-        ] {
-            if let Some(part) = part {
-                download_part(
-                    client,
-                    &vm.image,
-                    (word, part),
-                    path.insert(folder.path().join(word)),
-                )
-                .await?;
-            }
-        }
-        Ok(())
+        // An export can take long, so the name is checked before it.
+        check_name_is_free(client, &name).await?;
+        export_vm(client, vm, folder.path(), &mut import).await
     })
     .await?;
     from_files(node, &name, &import).await
+}
+
+async fn check_name_is_free(client: &Client, name: &ImageName) -> anyhow::Result<()> {
+    let images = client.images().await?;
+    if images.iter().any(|image| image.name == *name) {
+        let failure = Failure::new(Exit::Conflict, format!("an image named {name} exists"));
+        bail!(
+            failure
+                .code(ErrorCode::NameTaken)
+                .next_step("choose another --name")
+        );
+    }
+    Ok(())
+}
+
+/// Writes the files from which a VM boots into `folder`, and names them in `import` as its flags would.
+async fn export_vm(
+    client: &Client,
+    vm: &VmName,
+    folder: &Path,
+    import: &mut Import,
+) -> anyhow::Result<()> {
+    let vm = client.vm(vm).await?;
+    let disk = folder.join("disk.qcow2");
+    disk_export::export(client, &vm, (None, None), &disk).await?;
+
+    let image = client.image(&vm.image).await?;
+    import.architecture = image.architecture.parse().ok();
+    let Manifest::Kernel {
+        kernel,
+        initrd,
+        cmdline,
+        ..
+    } = image.manifest
+    else {
+        import.disk = Some(disk);
+        return Ok(());
+    };
+
+    // The disk of such a VM does not boot by itself, so the new image needs the kernel of the old image.
+    import.root = Some(disk);
+    import.cmdline = Some(cmdline);
+    let kernel_file = folder.join("kernel");
+    download_part(client, &vm.image, ("kernel", kernel), &kernel_file).await?;
+    import.kernel = Some(kernel_file);
+    if let Some(initrd) = initrd {
+        let initrd_file = folder.join("initrd");
+        download_part(client, &vm.image, ("initrd", initrd), &initrd_file).await?;
+        import.initrd = Some(initrd_file);
+    }
+    Ok(())
 }
 
 /// Open files of an image.

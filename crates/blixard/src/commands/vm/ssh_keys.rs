@@ -95,7 +95,13 @@ fn of_agent() -> anyhow::Result<Vec<String>> {
     agent.write_all(&REQUEST_IDENTITIES)?;
     let mut length = [0; 4];
     agent.read_exact(&mut length)?;
-    let mut answer = vec![0; u32::from_be_bytes(length).min(AGENT_ANSWER_BYTES_MAX) as usize];
+    let answer_bytes = u32::from_be_bytes(length);
+    if answer_bytes > AGENT_ANSWER_BYTES_MAX {
+        bail!(
+            "the agent lists more than {AGENT_ANSWER_BYTES_MAX} bytes of keys: name a file with a key"
+        );
+    }
+    let mut answer = vec![0; answer_bytes as usize];
     agent.read_exact(&mut answer)?;
     // One byte has the type of the answer, and four have the number of keys. Each key follows with its comment.
     let Some(([IDENTITIES_ANSWER, ..], mut rest)) = answer.split_first_chunk::<5>() else {
