@@ -14,11 +14,11 @@ const COLUMNS: u32 = 24;
 const HEIGHT: u32 = 8;
 /// Figures of the first row: title, query and legend.
 const OVERVIEW: [(&str, &str, &str); 6] = [
-    ("Members", "max(blixard_nodes)", "nodes"),
+    ("Hosts", "max(blixard_nodes)", "hosts"),
     (
-        "Nodes with a leader",
+        "Hosts with a leader",
         "sum(blixard_raft_has_leader)",
-        "nodes",
+        "hosts",
     ),
     (
         "Leader",

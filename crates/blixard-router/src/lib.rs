@@ -38,6 +38,7 @@ mod server;
 mod sockets;
 
 pub use destinations::guest_may_reach;
+pub use rules::tap_name;
 pub use server::run;
 
 /// Domain of the guests' names.

@@ -24,7 +24,7 @@ const FIRST_SYN: &str = "tcp flags & (syn|ack) == syn";
 const NO_FIRST_SYN: &str = "tcp flags & (syn|ack) != syn";
 
 /// Returns the name of the tap of the guest with an address.
-pub(crate) fn tap_name(address: Ipv4Addr) -> String {
+pub fn tap_name(address: Ipv4Addr) -> String {
     format!("vm{:04x}", address.to_bits() & 0xffff)
 }
 

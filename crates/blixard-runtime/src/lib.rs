@@ -13,3 +13,4 @@ pub mod tasks;
 pub mod text;
 pub mod toml_syntax;
 pub mod trace;
+pub mod traffic;

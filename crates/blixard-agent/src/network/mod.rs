@@ -7,6 +7,7 @@
 //! routes.rs     decides where a packet goes, and which packets of other nodes are accepted
 //! clients.rs    carries packets between the router and connected clients
 //! offers.rs     reports the networks that this host has, and keeps guests on their bridges
+//! traffic.rs    reads the bytes that each guest has sent and received
 //! ```
 
 mod clients;
@@ -15,6 +16,7 @@ mod mesh;
 mod offers;
 mod router;
 mod routes;
+mod traffic;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

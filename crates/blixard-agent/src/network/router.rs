@@ -30,7 +30,7 @@ pub struct RouterStatus {
     /// Number of VMs on this node in the private network.
     pub guests: usize,
     /// Connection on which the router sends nothing, so that it becomes readable only at its end.
-    watched: Option<Arc<AsyncFd<OwnedFd>>>,
+    pub(super) watched: Option<Arc<AsyncFd<OwnedFd>>>,
 }
 
 impl RouterStatus {

@@ -26,9 +26,9 @@ pub struct SampleView {
     pub memory_bytes: u64,
     /// Space in use on the file system of the node's data directory, or the space of the vm's own files.
     pub disk_bytes: u64,
-    /// Traffic from the node to other nodes and to clients; `null` for a vm.
+    /// Traffic from the node to other nodes and to clients, or all that a guest sends; `null` if that is unknown.
     pub sent_bytes_per_s: Option<u64>,
-    /// Traffic to the node from other nodes and from clients; `null` for a vm.
+    /// Traffic to the node from other nodes and from clients, or all that a guest receives; `null` if that is unknown.
     pub received_bytes_per_s: Option<u64>,
 }
 

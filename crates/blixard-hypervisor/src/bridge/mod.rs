@@ -165,6 +165,11 @@ impl Links {
 }
 
 impl Port {
+    /// Returns the name of the tap on the host.
+    pub fn tap(&self) -> &str {
+        &self.tap
+    }
+
     /// Creates the tap, and connects it.
     pub(crate) fn open(&self) -> io::Result<OwnedFd> {
         let links = Links::read()?;

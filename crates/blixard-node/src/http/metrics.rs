@@ -11,11 +11,12 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 
-use super::Sources;
 use super::process::Process;
+use super::{Sources, usage};
 use crate::api::state::NodeContacts;
 use blixard_consensus::GroupView;
 use blixard_runtime::metrics::{Labels, PREFIX};
+use blixard_telemetry::history::Readings;
 use blixard_transport::{PathKind, Traffic};
 
 /// Value of the label `phase` for the VMs of nodes that do not answer.
@@ -25,7 +26,7 @@ const UNKNOWN_PHASE: &str = "unknown";
 type Fractions<const N: usize> = Family<Labels<N>, Gauge<f64, AtomicU64>>;
 
 /// Returns the text of all metrics.
-pub(super) fn text(sources: &Sources) -> String {
+pub(super) fn text(sources: &Sources, readings: Option<&Readings>) -> String {
     let mut now = Registry::with_prefix(PREFIX);
     let view = sources.raft.view();
     group(&mut now, &view);
@@ -47,6 +48,12 @@ pub(super) fn text(sources: &Sources) -> String {
     });
     traffic(&mut now, sources, &nodes);
     content(&mut now, sources, view.node, &nodes);
+    if let Some(readings) = readings {
+        usage::add_host(&mut now, &readings.host);
+        if sources.names_vms {
+            usage::add_vms(&mut now, &readings.vms);
+        }
+    }
     let mut process = Registry::default();
     process_metrics(&mut process);
     let mut text = String::new();
@@ -214,7 +221,7 @@ fn cluster_contents(now: &mut Registry, state: &State, me: NodeId, contacts: &No
     gauge(
         now,
         "vms_placed",
-        "Vms placed on this node",
+        "VMs placed on this node",
         state.count_vms_on(me) as u64,
     );
     replicas(now, state, me);

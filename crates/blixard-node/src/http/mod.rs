@@ -7,6 +7,7 @@
 
 mod metrics;
 mod process;
+mod usage;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,6 +30,8 @@ use crate::listener;
 use blixard_api::bootstrap::Bootstrap;
 use blixard_consensus::Raft;
 use blixard_runtime::metrics::{Counters, Metrics, PeerBytes};
+use blixard_runtime::tasks;
+use blixard_telemetry::history::History;
 use blixard_transport::Transport;
 
 /// Maximum size of a request head: several times what a browser or a scraper sends. Request bodies are not read.
@@ -62,6 +65,8 @@ pub(crate) struct Sources {
     pub(crate) received_bytes: Arc<PeerBytes>,
     /// Received image content, by the reason of its fetch.
     pub(crate) received_by_reason: Counters<1>,
+    /// Measures the use of the host and of its VMs.
+    pub(crate) history: History,
     /// False if no metric may have the name of a VM.
     pub(crate) names_vms: bool,
 }
@@ -151,7 +156,10 @@ async fn metrics(State(sources): State<Sources>) -> Response {
         http::header::CONTENT_TYPE,
         "application/openmetrics-text; version=1.0.0; charset=utf-8",
     )];
-    (kind, metrics::text(&sources)).into_response()
+    let history = sources.history.clone();
+    let readings = tasks::blocking(move || history.readings()).await;
+    let readings = readings.unwrap_or_default();
+    (kind, metrics::text(&sources, readings.as_deref())).into_response()
 }
 
 #[cfg(test)]

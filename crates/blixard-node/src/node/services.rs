@@ -405,6 +405,7 @@ impl Services {
                 transport,
                 driver: node.driver,
                 vms: node.data.join(VMS_DIR),
+                traffic_of_guests: Arc::new(move || node.network.traffic_of_guests()),
             })
         });
     }
@@ -458,6 +459,7 @@ impl Services {
             sent_bytes: images.limits().moved_bytes(Direction::Up).clone(),
             received_bytes: images.limits().moved_bytes(Direction::Down).clone(),
             received_by_reason: images.received_by_reason().clone(),
+            history: self.history.clone(),
             names_vms: self.config.metrics_name_vms,
         }
     }

@@ -1,9 +1,11 @@
-//! Reads the use of CPU, memory and disk from the kernel. A value that cannot be read is `None`.
+//! Reads the use of CPU, memory, disk and network from the kernel. A value that cannot be read is `None`.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::time::Duration;
 
+use blixard_runtime::traffic::{self, Traffic};
 use nix::unistd::{SysconfVar, sysconf};
 
 /// Time of all CPUs of the host since its boot, in ticks.
@@ -31,15 +33,73 @@ fn ticks_in(stat: &str) -> Option<HostTicks> {
     })
 }
 
-/// Returns the host's memory that is not available for new programs.
-pub(super) fn host_memory_bytes() -> Option<u64> {
-    used_memory_in(&fs::read_to_string("/proc/meminfo").ok()?)
+pub(super) fn host_cpus() -> Option<u64> {
+    system_constant(SysconfVar::_NPROCESSORS_ONLN)
 }
 
-fn used_memory_in(meminfo: &str) -> Option<u64> {
+/// Returns the busy time of all CPUs since the host's boot.
+pub(super) fn host_cpu_time() -> Option<Duration> {
+    Some(Duration::from_millis(ticks_as_ms(host_ticks()?.busy)?))
+}
+
+fn ticks_as_ms(ticks: u64) -> Option<u64> {
+    (ticks * 1000).checked_div(system_constant(SysconfVar::CLK_TCK)?)
+}
+
+/// Size and use of the memory or of a file system.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Space {
+    /// Whole size.
+    pub size_bytes: u64,
+    /// Part that is in use.
+    pub used_bytes: u64,
+}
+
+/// Returns the host's memory. The part in use is that which is not available for new programs.
+pub(super) fn host_memory() -> Option<Space> {
+    memory_in(&fs::read_to_string("/proc/meminfo").ok()?)
+}
+
+fn memory_in(meminfo: &str) -> Option<Space> {
     let total_kib = number_after(meminfo, "MemTotal:")?;
     let available_kib = number_after(meminfo, "MemAvailable:")?;
-    Some(total_kib.saturating_sub(available_kib) << 10)
+    Some(Space {
+        size_bytes: total_kib << 10,
+        used_bytes: total_kib.saturating_sub(available_kib) << 10,
+    })
+}
+
+/// Bytes that all disks of a host have transferred.
+#[derive(Debug, Clone, Copy)]
+pub struct DiskTransfers {
+    /// Bytes read.
+    pub read_bytes: u64,
+    /// Bytes written.
+    pub written_bytes: u64,
+}
+
+pub(super) fn disk_transfers() -> Option<DiskTransfers> {
+    // Despite their names, these two counters are in KiB.
+    let vmstat = fs::read_to_string("/proc/vmstat").ok()?;
+    Some(DiskTransfers {
+        read_bytes: number_after(&vmstat, "pgpgin ")? << 10,
+        written_bytes: number_after(&vmstat, "pgpgout ")? << 10,
+    })
+}
+
+/// Returns the traffic of the host's network cards. Bridges, bonds, VLANs and taps would count the same packets again.
+pub(super) fn host_traffic() -> Traffic {
+    let mut devices = traffic::of_devices(std::process::id());
+    devices.remove("lo");
+    // A host in a container has only virtual devices, so there all of them count.
+    if devices.keys().any(|name| is_card(name)) {
+        devices.retain(|name, _| is_card(name));
+    }
+    devices.values().sum()
+}
+
+fn is_card(device: &str) -> bool {
+    Path::new(&format!("/sys/class/net/{device}/device")).exists()
 }
 
 /// Returns the number that follows a label at the start of a line.
@@ -54,14 +114,14 @@ fn system_constant(name: SysconfVar) -> Option<u64> {
     u64::try_from(sysconf(name).ok()??).ok()
 }
 
-/// Returns the space in use on the file system of a folder.
-pub(super) fn file_system_bytes(folder: &Path) -> Option<u64> {
+/// Returns the space of the file system of a folder.
+pub(super) fn file_system(folder: &Path) -> Option<Space> {
     let disk = nix::sys::statvfs::statvfs(folder).ok()?;
-    Some(
-        disk.blocks()
-            .saturating_sub(disk.blocks_free())
-            .saturating_mul(disk.fragment_size()),
-    )
+    let used_blocks = disk.blocks().saturating_sub(disk.blocks_free());
+    Some(Space {
+        size_bytes: disk.blocks().saturating_mul(disk.fragment_size()),
+        used_bytes: used_blocks.saturating_mul(disk.fragment_size()),
+    })
 }
 
 /// Returns the space of the files directly in a folder, without their holes.
@@ -91,7 +151,7 @@ pub(super) fn process_use(pid: u32) -> Option<ProcessUse> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let huge_kib = number_after(&status, "HugetlbPages:").unwrap_or(0);
     Some(ProcessUse {
-        cpu_ms: (cpu_ticks * 1000).checked_div(system_constant(SysconfVar::CLK_TCK)?)?,
+        cpu_ms: ticks_as_ms(cpu_ticks)?,
         resident_bytes: resident_pages * system_constant(SysconfVar::PAGE_SIZE)? + (huge_kib << 10),
     })
 }
@@ -117,6 +177,10 @@ mod tests {
     fn caches_are_not_used_memory() {
         let meminfo =
             "MemTotal:        8000 kB\nMemFree:          500 kB\nMemAvailable:    6000 kB\n";
-        assert_eq!(used_memory_in(meminfo), Some(2_048_000));
+        let memory = Space {
+            size_bytes: 8_192_000,
+            used_bytes: 2_048_000,
+        };
+        assert_eq!(memory_in(meminfo), Some(memory));
     }
 }

@@ -4,6 +4,7 @@
 //! a failure to store them is logged once and leaves a gap.
 
 mod kernel;
+mod readings;
 mod ring;
 mod usage;
 
@@ -18,12 +19,15 @@ use blixard_api::{HistoryView, SampleView};
 use blixard_consensus::Raft;
 use blixard_core::{UnixMs, VmId};
 use blixard_hypervisor::{ObservedVm, VmDriver, VmState};
+use blixard_runtime::traffic::Traffic;
 use blixard_runtime::{clock, tasks};
 use blixard_transport::Transport;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use kernel::HostTicks;
+pub use kernel::{DiskTransfers, Space};
+pub use readings::{HostReading, Readings, VmReading};
 use ring::{KEPT_S, STEP_S};
 
 const NODE_FILE: &str = "node";
@@ -41,6 +45,8 @@ pub struct History {
     measured: Arc<Mutex<Weak<Measured>>>,
     /// Counters of the step before the last one, so that a rate covers at least one step.
     baselines: Arc<Mutex<usage::Baselines>>,
+    /// Last answer to a monitoring system.
+    readings: Arc<Mutex<Option<Arc<Readings>>>>,
 }
 
 /// Sources of the metrics.
@@ -54,6 +60,8 @@ pub struct Measured {
     pub driver: Arc<dyn VmDriver>,
     /// Root folder of the driver, with one folder for each VM.
     pub vms: PathBuf,
+    /// Reads the traffic of the guests that have counters. It may block.
+    pub traffic_of_guests: Arc<dyn Fn() -> BTreeMap<VmId, Traffic> + Send + Sync>,
 }
 
 /// Counters at one moment. A sample has the rates between two such moments.
@@ -64,6 +72,7 @@ struct Counters {
     received_bytes: u64,
     /// CPU time of each hypervisor, by process id and start time.
     cpu_ms: BTreeMap<(u32, u64), u64>,
+    guests: BTreeMap<VmId, Traffic>,
 }
 
 impl History {
@@ -74,6 +83,7 @@ impl History {
             recorded: watch::Sender::new(()),
             measured: Arc::default(),
             baselines: Arc::default(),
+            readings: Arc::default(),
         }
     }
 
@@ -139,6 +149,7 @@ impl History {
             sent_bytes: traffic.sent_bytes.values().sum(),
             received_bytes: traffic.received_bytes.values().sum(),
             cpu_ms: BTreeMap::new(),
+            guests: (measured.traffic_of_guests)(),
         };
         if let Some(earlier) = earlier {
             let earlier_ms = at.0.saturating_sub(elapsed_ms(earlier, &now));
@@ -215,8 +226,8 @@ fn node_sample(folder: &Path, at: UnixMs, earlier: &Counters, now: &Counters) ->
     SampleView {
         at,
         cpu_permille: per_thousand(busy, all).min(1000),
-        memory_bytes: kernel::host_memory_bytes().unwrap_or(0),
-        disk_bytes: kernel::file_system_bytes(folder).unwrap_or(0),
+        memory_bytes: kernel::host_memory().unwrap_or_default().used_bytes,
+        disk_bytes: kernel::file_system(folder).unwrap_or_default().used_bytes,
         sent_bytes_per_s: Some(per_thousand(sent_bytes, span_ms)),
         received_bytes_per_s: Some(per_thousand(received_bytes, span_ms)),
     }
@@ -253,14 +264,28 @@ fn vm_sample(
     let vcpus = measured
         .raft
         .read(|state| state.vms.get(&id).map(|vm| vm.reserved().vcpus))?;
+    let traffic = traffic_between(earlier, now, id);
+    let step_ms = elapsed_ms(earlier, now);
     Some(SampleView {
         at,
         // The hypervisor's own threads add to those of the guest's vCPUs.
         cpu_permille: per_thousand(cpu_ms, span_ms.saturating_mul(vcpus)).min(1000),
         memory_bytes: used.resident_bytes,
         disk_bytes: kernel::folder_bytes(&measured.vms.join(&vm.vm)).unwrap_or(0),
-        sent_bytes_per_s: None,
-        received_bytes_per_s: None,
+        sent_bytes_per_s: traffic.map(|traffic| per_thousand(traffic.sent_bytes, step_ms)),
+        received_bytes_per_s: traffic.map(|traffic| per_thousand(traffic.received_bytes, step_ms)),
+    })
+}
+
+/// Returns the traffic of a guest between two moments, if that guest has counters.
+fn traffic_between(earlier: &Counters, now: &Counters, vm: VmId) -> Option<Traffic> {
+    let now = now.guests.get(&vm)?;
+    // Without earlier counters, the total may be that of many steps: a router keeps them while its node restarts.
+    let earlier = earlier.guests.get(&vm)?;
+    // The counters begin at 0 with each new tap.
+    Some(Traffic {
+        sent_bytes: now.sent_bytes.checked_sub(earlier.sent_bytes)?,
+        received_bytes: now.received_bytes.checked_sub(earlier.received_bytes)?,
     })
 }
 

@@ -54,7 +54,7 @@ fn figures(graphed: &Graphed) -> Vec<Figure> {
     let percent = |permille| format!("{} %", permille / 10);
     let rate = |rate| format!("{}/s", output::bytes(rate));
     let memory_bytes = graphed.memory_mib.saturating_mul(1 << 20);
-    let mut figures = vec![
+    vec![
         Figure {
             name: "cpu",
             value: |sample| Some(sample.cpu_permille),
@@ -73,23 +73,18 @@ fn figures(graphed: &Graphed) -> Vec<Figure> {
             text: output::bytes,
             scale: 0,
         },
-    ];
-    if let Subject::Node(_) = graphed.subject {
-        let value = |sample: &SampleView| {
-            Some(
-                sample
-                    .sent_bytes_per_s?
-                    .saturating_add(sample.received_bytes_per_s?),
-            )
-        };
-        figures.push(Figure {
+        Figure {
             name: "net",
-            value,
+            value: traffic_per_s,
             text: rate,
             scale: 0,
-        });
-    }
-    figures
+        },
+    ]
+}
+
+fn traffic_per_s(sample: &SampleView) -> Option<u64> {
+    let sent = sample.sent_bytes_per_s?;
+    Some(sent.saturating_add(sample.received_bytes_per_s?))
 }
 
 /// Divides the span into columns, oldest first. Returns the highest value in each, so that short peaks stay visible, or

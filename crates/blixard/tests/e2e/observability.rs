@@ -209,6 +209,19 @@ fn metrics_have_the_expected_values() {
             "node {id}"
         );
         assert!(value(id, "blixard_raft_elections", &[]) >= 1.0, "node {id}");
+        let memory_bytes = value(id, "blixard_host_memory_size_bytes", &[]);
+        let used_bytes = value(id, "blixard_host_memory_used_bytes", &[]);
+        assert!(0.0 < used_bytes && used_bytes < memory_bytes, "node {id}");
+        assert!(
+            value(id, "blixard_host_cpu_seconds", &[]) > 0.0,
+            "node {id}"
+        );
+        // Only the host of a VM reports that VM.
+        assert_eq!(
+            value(id, "blixard_vm_cpus", &[("vm", "web")]),
+            if id == placed { 1.0 } else { -1.0 },
+            "node {id}"
+        );
         assert!(
             value(id, "blixard_transport_sent_bytes", &[("over", "ipv4")]) > 10_000.0,
             "node {id}"

@@ -86,6 +86,14 @@ fn a_guest_reaches_the_outside_but_not_its_host() {
         &format!("head -c 8000000 /dev/zero | nc {v4} 9000"),
         &format!("8000000 bytes from {own}"),
     );
+    let counter = |direction| format!("blixard_vm_network_{direction}_bytes_total{{vm=\"web\"}}");
+    let sent_bytes = metric(&cluster, 1, &counter("sent"));
+    assert!(
+        (8_000_000..12_000_000).contains(&sent_bytes),
+        "{sent_bytes}"
+    );
+    let received_bytes = metric(&cluster, 1, &counter("received"));
+    assert!((1..2_000_000).contains(&received_bytes), "{received_bytes}");
     web.says(&format!("nc {v4} 9001"), "refused");
     web.says(&format!("probe udp {v4} 9000 5000"), "5000 bytes");
     for bytes in [1472, 1473, 60_000] {
