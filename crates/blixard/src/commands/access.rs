@@ -46,7 +46,7 @@ pub(super) enum Verb {
   blixard client grant $(ssh desk blixard client id) --role viewer
   blixard client grant $(ssh desk blixard client id) --role operator --project shop --ttl 8h")]
     Grant(Grant),
-    /// Create a key for a CI job, and print it as one secret word for the variable BLIXARD_KEY.
+    /// Create an API key for a CI job, and print it. Store the API key as the secret variable BLIXARD_KEY.
     #[command(after_help = "Examples:
   blixard client create ci --role operator --project shop --ttl 90d")]
     Create {
@@ -78,7 +78,7 @@ pub(super) struct Revocation {
 /// Arguments of `blixard client grant`.
 #[derive(Debug, Args)]
 pub(super) struct Grant {
-    /// The id of the client's key. Its user gets it from `blixard client id`.
+    /// The id of the client's key. The client's user prints the id with `blixard client id`.
     #[arg(value_name = "CLIENT")]
     client: EndpointId,
     /// Set a name for display. Without it, the client keeps its name; a new client is shown by the beginning of its id.
@@ -92,7 +92,7 @@ pub(super) struct Grant {
 #[derive(Debug, Args)]
 pub(super) struct Terms {
     /// Set the client's role: a viewer only reads, an operator also manages VMs and images, an admin also changes the
-    /// cluster. With --project, it holds only in that project.
+    /// cluster. With --project, the role applies only in that project.
     #[arg(long, value_name = "viewer|operator|admin")]
     role: ClientRole,
     /// End the role after this time, as in 8h, 90d or 2030-05-01. Default: unlimited.

@@ -25,56 +25,56 @@ use crate::support::{hosts, listing};
 /// Commands of `blixard cluster`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// Show the cluster: its leader, its quorum margin and its nodes.
+    /// Show the cluster: its leader, its quorum margin and its hosts.
     #[command(
         after_help = "Examples:
   blixard cluster status
   blixard cluster status --addr ./data1/node-1-registry.json
   blixard cluster status --stale        works without a leader
-  blixard cluster status --all          show every node of a large cluster
-  blixard cluster status -o name        the numbers of the nodes",
+  blixard cluster status --all          show every host of a large cluster
+  blixard cluster status -o name        the numbers of the hosts",
         visible_alias = "show"
     )]
     Status {
-        /// Show the last state that the answering node knows, without asking the leader. Works without a leader.
+        /// Show the last state that the answering host knows, without asking the leader. Works without a leader.
         #[arg(long)]
         stale: bool,
-        /// Show every node. Default for a large cluster: nodes with problems, the voters and some of the others.
+        /// Show every host. Default for a large cluster: hosts with problems, the voters and some of the others.
         #[arg(long)]
         all: bool,
         #[command(flatten)]
         output: Output,
     },
-    /// Plan an upgrade, or carry it out. The plan has the order of the hosts, what each restart interrupts, and what
+    /// Plan an upgrade, or carry it out. The plan shows the order of the hosts, what each restart interrupts, and what
     /// holds the feature level back. Changes nothing without --apply.
     #[command(after_help = "Examples:
   blixard cluster upgrade
-  blixard cluster upgrade -o name       the numbers of the nodes to upgrade, in order
+  blixard cluster upgrade -o name       the numbers of the hosts to upgrade, in order
   blixard cluster upgrade --apply
   blixard cluster upgrade --apply --release ./dist --ssh root@rack ada@attic
 
-Run it with the new version of Blixard. The plan leads to the newest version among the nodes and this program.")]
+Run it with the new version of Blixard. The plan leads to the newest version among the hosts and this program.")]
     Upgrade(Upgrade),
     /// Change settings of the whole cluster.
     #[command(after_help = "Examples:
-  blixard cluster set --copies 3        keep each image on three nodes")]
+  blixard cluster set --copies 3        keep each image on three hosts")]
     Set(Set),
     /// Show the voters, their zones and the failures that the cluster would survive. With --count, set the number of
     /// voters.
     #[command(after_help = "Examples:
   blixard cluster voters
-  blixard cluster voters --count 5      survive the loss of two nodes
+  blixard cluster voters --count 5      survive the loss of two hosts
   blixard cluster voters -o name        the numbers of the voters
 
 Voters are spread over zones. A label sets the zone of a host: `blixard host label attic zone=home`.")]
     Voters(Voters),
-    /// Plan the loss of a host or zone. Shows which VMs would restart where, and how much each would lose now.
+    /// Plan the loss of a host or zone. Shows which VMs would restart where, and how much data each VM would lose now.
     #[command(after_help = "Examples:
   blixard cluster what-if --lose attic
   blixard cluster what-if --lose paris          all hosts with the label zone=paris
   blixard cluster what-if --lose attic -o name  the VMs that would stay down")]
     WhatIf(WhatIf),
-    /// Move VMs one by one, to restore their placement rules and to even out the load. No guest reboots.
+    /// Migrate VMs one by one, to meet their placement rules and even out the load. No guest reboots.
     #[command(after_help = "Examples:
   blixard cluster rebalance --dry-run
   blixard cluster rebalance --pace 1m")]
@@ -90,16 +90,18 @@ Voters are spread over zones. A label sets the zone of a host: `blixard host lab
         #[command(flatten)]
         output: Output,
     },
-    /// Remove the node that answers this command from the cluster. It gives up its vote and then stops.
+    /// Remove the host that answers this command from the cluster. The host gives up its vote, and its `blixard node`
+    /// stops.
     #[command(after_help = "Examples:
   blixard cluster leave --addr 127.0.0.1:7003
   blixard cluster leave --addr 127.0.0.1:7003 --drain
   blixard cluster leave --addr 127.0.0.1:7003 --force")]
     Leave {
-        /// Drain the node first.
+        /// Drain the host first.
         #[arg(long, conflicts_with = "force")]
         drain: bool,
-        /// Leave even if the node has VMs or the last copy of an image. Both are lost.
+        /// Leave even if the host has VMs or the last copy of an image. The data on the host is lost. `blixard vm
+        /// recover` brings back a VM that has a replica or a backup.
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -115,9 +117,9 @@ Voters are spread over zones. A label sets the zone of a host: `blixard host lab
   blixard cluster recover --lost attic,cloud --yes
 
 Recovery is refused while the voters that are not lost can still form a majority: start them again, which loses nothing. \
-Any remaining node can run the command.")]
+Any remaining host can run the command.")]
     Recover(Recover),
-    /// Print DNS records of the cluster. Once they are published, nodes and users can find it by name.
+    /// Print DNS records of the cluster. Once the records are published, hosts and users can find the cluster by name.
     #[command(after_help = "Examples:
   blixard cluster dns-record cluster.example.org             print lines for a zone file
   blixard cluster dns-record cluster.example.org -o name     print only the values, for TXT records at _blixard.cluster.example.org
@@ -131,7 +133,7 @@ Each voter has a record with its addresses. The records contain no secret. Publi
         #[command(flatten)]
         output: Output,
     },
-    /// Create, list and revoke tokens for nodes that join.
+    /// Create, list and revoke tokens that let hosts join.
     #[command(subcommand)]
     Token(TokenVerb),
     /// Replace the secret that signs logins to guests. Use it after the removal of a host. Changes running guests
@@ -172,7 +174,7 @@ Each voter has a record with its addresses. The records contain no secret. Publi
 /// Arguments of `blixard cluster set`.
 #[derive(Debug, Args)]
 pub(super) struct Set {
-    /// Keep each image on this many nodes.
+    /// Keep each image on this many hosts.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..))]
     copies: u8,
     #[command(flatten)]
@@ -197,14 +199,14 @@ pub(super) enum TokenVerb {
     /// Create a token, and print a ticket with its secret. The ticket cannot be shown again. With `-o name`, only the
     /// token's id is printed.
     #[command(after_help = "Examples:
-  blixard cluster token create                            for one node, valid for an hour
+  blixard cluster token create                            for one host, valid for an hour
   blixard cluster token create --ttl 7d --uses 20
   blixard node --id 2 --join $(blixard cluster token create)")]
     Create {
         /// Set the token's lifetime, as in 30m, 7d or 2030-05-01. `unlimited`: valid until it is revoked.
         #[arg(long, value_name = "TIME", default_value = "1h", value_parser = values::ttl)]
         ttl: Ttl,
-        /// Set how many nodes may join with the token. 0 or `unlimited`: any number.
+        /// Set how many hosts may join with the token. 0 or `unlimited`: any number.
         #[arg(long, value_name = "N", default_value = "1", value_parser = values::uses)]
         uses: Uses,
         #[command(flatten)]

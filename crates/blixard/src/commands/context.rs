@@ -23,9 +23,9 @@ pub(super) enum Verb {
         #[command(flatten)]
         output: Output,
     },
-    /// Add a context: a name for a cluster, with the addresses of some of its nodes.
+    /// Add a context: a name for a cluster, with the addresses of some of its hosts.
     ///
-    /// Commands try the nodes in turn until one answers. A ticket is saved without its secret, which only joining nodes
+    /// Commands try the hosts in turn until one answers. A ticket is saved without its secret, which only joining hosts
     /// need.
     #[command(after_help = "Examples:
   blixard context add lab 10.0.0.1:7001 10.0.0.2:7001
@@ -36,7 +36,7 @@ pub(super) enum Verb {
         /// The name of the context.
         #[arg(value_name = "NAME")]
         name: ContextName,
-        /// A node of the cluster: HOST:PORT, a registry file, a ticket or an endpoint id.
+        /// A host of the cluster: HOST:PORT, a registry file, a ticket or an endpoint id.
         #[arg(value_name = "NODE", required = true, value_parser = saved_form)]
         nodes: Vec<String>,
         /// Make it the current context.
@@ -48,10 +48,10 @@ pub(super) enum Verb {
         #[command(flatten)]
         output: Output,
     },
-    /// Select the current context. It applies to all commands that name neither a node nor a context.
+    /// Select the current context. It applies to all commands that name neither an address nor a context.
     #[command(after_help = "Examples:
   blixard context use lab
-  blixard context use --none            use the nodes on this host again")]
+  blixard context use --none            use the `blixard node` on this host again")]
     Use {
         /// The name of the context.
         #[arg(value_name = "NAME", required_unless_present = "none")]
@@ -73,7 +73,7 @@ pub(super) enum Verb {
         #[command(flatten)]
         output: Output,
     },
-    /// Show the nodes that a command would ask, and the flag, variable or context that selects them.
+    /// Show the hosts that a command would connect to, and the flag, variable or context that selects them.
     #[command(after_help = "Examples:
   blixard context show
   blixard context show --context lab

@@ -11,7 +11,8 @@ use crate::support::{hosts, listing};
 /// Commands of `blixard device`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// Name a device of a host, so that a VM can get it. An existing name goes to the new device.
+    /// Name a device of a host, so that it can be passed through to a VM. If the name exists, it then refers to the new
+    /// device.
     #[command(after_help = "Examples:
   blixard device add zigbee --host attic --usb 10c4:ea60
   blixard device add disks --host rack --pci 03:00.0
@@ -48,7 +49,7 @@ pub(super) enum Verb {
         /// The names of the devices.
         #[arg(value_name = "DEVICE", required = true)]
         names: Vec<DeviceName>,
-        /// The host that has them.
+        /// The host that has the pools.
         #[arg(long, value_name = "HOST", value_parser = hosts::parse)]
         host: NodeId,
         #[command(flatten)]
@@ -63,10 +64,10 @@ pub(super) struct NewDevice {
     /// The name for the device.
     #[arg(value_name = "DEVICE")]
     name: DeviceName,
-    /// The host that has it.
+    /// The host that has the device.
     #[arg(long, value_name = "HOST", value_parser = hosts::parse)]
     host: NodeId,
-    /// Select the USB device with these ids of its vendor and product.
+    /// Select the USB device with this vendor id and product id.
     #[arg(long, value_name = "VENDOR:PRODUCT", group = "selection")]
     usb: Option<DeviceIds>,
     /// Select the USB device with this serial number.

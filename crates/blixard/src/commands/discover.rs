@@ -14,12 +14,12 @@ const ANSWER_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Commands of `blixard cluster` that need no cluster.
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// List the clusters and nodes that answer on the local network, by mDNS. This needs no node and no key.
+    /// List the clusters and hosts that answer on the local network, by mDNS. This needs no cluster and no key.
     #[command(after_help = "Examples:
   blixard cluster discover
   blixard cluster discover -o json
 
-A node does not answer if enable_mdns_discovery or p2p_enabled is off, or if it listens only on loopback. To join a cluster, you \
+A host does not answer if enable_mdns_discovery or p2p_enabled is off, or if it listens only on loopback. To join a cluster, you \
 need a ticket from `blixard cluster token create`.")]
     Discover {
         #[command(flatten)]
@@ -31,7 +31,7 @@ need a ticket from `blixard cluster token create`.")]
   blixard cluster join --id 3 --peers dns:cluster.example.org --explain
   blixard cluster join --config /etc/blixard/blixard.toml --explain       also for a member that cannot reconnect
 
---explain shows each discovery method in the order of use, the addresses that it finds, and the answers of the nodes there. The \
+--explain shows each discovery method in the order of use, the addresses that it finds, and the answers of the hosts there. The \
 command changes nothing: `blixard node` joins.")]
     Join(Box<local::JoinArgs>),
 }

@@ -27,19 +27,19 @@ pub(super) struct Doctor {
     /// Check every host.
     #[arg(long)]
     all: bool,
-    /// Prove this host with a tiny guest: boot it, take a snapshot, suspend and resume it, try the router, and remove it
-    /// all. It needs no node, and does not disturb one.
+    /// Test this host with a tiny guest: boot it, take a snapshot, suspend and resume it, try the router, and clean up.
+    /// The test does not need `blixard node` to run, and does not disturb it.
     #[arg(long, conflicts_with_all = ["node", "all", "bundle"])]
     test: bool,
     /// Write a tar archive for a bug report: the findings, the settings, the cluster, its hosts and the last events. It
     /// contains names and addresses, but no keys, secrets, tickets or contents of documents.
     #[arg(long, value_name = "FILE")]
     bundle: Option<PathBuf>,
-    /// The data directory of this host's node. Used when no node answers and the configuration does not name the right
-    /// one.
+    /// The data directory of this host. Used when no host answers and the configuration does not name the right
+    /// directory.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// The configuration file of this host's node. [default: /etc/blixard/blixard.toml, if it exists]
+    /// The configuration file of this host. [default: /etc/blixard/blixard.toml, if it exists]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     #[command(flatten)]

@@ -29,7 +29,7 @@ pub(super) struct OfNode {
 pub(super) struct Drain {
     #[command(flatten)]
     host: OfNode,
-    /// Shut down the guests that cannot move live, and boot them on their new hosts.
+    /// Shut down the guests that cannot migrate live, and boot them on their new hosts.
     #[arg(long)]
     cold: bool,
     /// Show the plan. Change nothing.
@@ -46,7 +46,7 @@ pub(super) struct Rebalance {
     /// Show the plan. Change nothing.
     #[arg(long)]
     dry_run: bool,
-    /// Wait this long between two moves.
+    /// Wait this long between two migrations.
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = values::duration)]
     pace: Duration,
     /// Return as soon as the rebalancing has begun, and print its operation.

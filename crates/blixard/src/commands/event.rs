@@ -34,7 +34,7 @@ pub(super) struct Events {
     /// Show only events of this host, or those that happened on it.
     #[arg(long = "host", alias = "node", value_name = "HOST", value_parser = hosts::parse)]
     node: Option<NodeId>,
-    /// Show the last COUNT events. The cluster keeps about a thousand.
+    /// Show the last N events. The cluster keeps about a thousand.
     #[arg(short = 'n', long = "last", value_name = "N", default_value_t = 50)]
     last: usize,
     #[command(flatten)]

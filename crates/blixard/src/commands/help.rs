@@ -102,8 +102,8 @@ pub(super) const FLAG_GROUPS: Groups = &[
 
 const EXAMPLES: &str = "Examples:
   blixard run debian                      create a VM, and open a shell in it
-  blixard vm set debian --ha              restart it on another host if its own is lost
-  blixard vm migrate debian --to attic    move it while it runs
+  blixard vm set debian --ha              restart the VM elsewhere if its host is lost
+  blixard vm migrate debian --to attic    migrate the VM while it runs
   blixard host list";
 
 /// Text for the program's name alone.

@@ -57,23 +57,23 @@ pub(super) enum MemberVerb {
     #[command(after_help = "Examples:
   blixard host show attic")]
     Show(OfNode),
-    /// Move all VMs, volumes, replicas and last copies of images away from a host, and cordon it.
+    /// Migrate all VMs off a host, and cordon the host. Volumes, replicas and last copies of images move too.
     #[command(after_help = "Examples:
   blixard host drain attic --dry-run
   blixard host drain attic              before it goes down
-  blixard host drain attic --cold       reboot the guests that cannot move live
+  blixard host drain attic --cold       reboot the guests that cannot migrate live
 
 The cluster continues the drain after Ctrl-C, until `blixard host uncordon`.")]
     Drain(Drain),
-    /// Keep new VMs and replicas off a host. Those that it has stay.
+    /// Place no new VMs or replicas on a host. Existing VMs and replicas stay there.
     #[command(after_help = "Examples:
   blixard host cordon attic")]
     Cordon(OfNode),
-    /// Let a host get VMs again, and end its drain.
+    /// Allow new VMs on a host again, and stop draining it.
     #[command(after_help = "Examples:
   blixard host uncordon attic")]
     Uncordon(OfNode),
-    /// Set or remove labels of a host, without a restart. The label `name` renames it.
+    /// Set or remove labels of a host, without a restart. The label `name` renames the host.
     #[command(after_help = "Examples:
   blixard host label attic zone=home disk=ssd
   blixard host label 3 name=cloud
@@ -110,7 +110,8 @@ pub(super) struct Labelling {
 pub(super) struct Removal {
     #[command(flatten)]
     host: OfNode,
-    /// Remove the host even if it has VMs or the last copy of an image. Both are lost.
+    /// Remove the host even if it has VMs or the last copy of an image. The data on the host is lost. `blixard vm
+    /// recover` brings back a VM that has a replica or a backup.
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -157,7 +158,7 @@ impl MemberVerb {
     }
 }
 
-/// Returns the cluster. Without a leader, it is the last state that the answering node knows.
+/// Returns the cluster. Without a leader, it is the last state that the answering host knows.
 async fn cluster(client: &Client) -> Result<ClusterView, ClientError> {
     match client.cluster_without_digest(false).await {
         Err(ClientError::Fault(fault)) if fault.kind == FaultKind::NoLeader => {

@@ -92,8 +92,8 @@ pub(super) enum Verb {
         #[command(flatten)]
         output: Output,
     },
-    /// Show the images on each host: their size, the limit (`cache.max`), the last use of each, and why it stays or
-    /// when it is evicted.
+    /// Show the image cache of each host: its limit (`cache.max`), the size and last use of each image, and why the
+    /// image is kept or when it will be evicted.
     #[command(after_help = "Examples:
   blixard image cache
   blixard image cache --host 3 -o json")]
@@ -114,11 +114,11 @@ pub(super) enum Verb {
         #[command(flatten)]
         output: Output,
     },
-    /// Pin an image on a host: it is never evicted. If the host has no copy, it fetches one.
+    /// Pin an image on a host, so that the image is never evicted. If the host has no copy, the host fetches one.
     #[command(after_help = "Examples:
   blixard image pin debian --host 3")]
     Pin(OnNode),
-    /// Unpin an image on a host. It is evicted when it is not needed there and space runs out.
+    /// Unpin an image on a host. The image can then be evicted when the host does not need it and space runs out.
     #[command(after_help = "Examples:
   blixard image unpin debian --host 3")]
     Unpin(OnNode),
@@ -127,7 +127,7 @@ pub(super) enum Verb {
   blixard image verify debian                 verify every copy
   blixard image verify debian --host 3
 
-The exit code is 13 while a copy is damaged and no other node has the content.")]
+The exit code is 13 while a copy is damaged and no other host has the content.")]
     Verify {
         /// The name of the image.
         #[arg(value_name = "NAME")]
@@ -138,7 +138,7 @@ The exit code is 13 while a copy is damaged and no other node has the content.")
         #[command(flatten)]
         output: Output,
     },
-    /// Delete content that no image uses from a host at once, and print the freed size. Nodes also do this themselves,
+    /// Delete content that no image uses from a host at once, and print the freed size. Hosts also do this themselves,
     /// soon after an image is deleted or evicted.
     #[command(after_help = "Examples:
   blixard image gc

@@ -94,7 +94,8 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Verb {
-    /// Create a VM from an image, and open a shell in it or follow its container. Downloads the image if it can.
+    /// Create a VM from an image, and open a shell in it or follow its container. Downloads the image if the cluster
+    /// does not have it.
     #[command(after_help = "Examples:
   blixard run debian
   blixard run fedora --name build --memory 4G --disk 20G
@@ -102,20 +103,20 @@ enum Verb {
   blixard run docker.io/library/nginx --detach --publish 8080:80
   blixard run --rm ghcr.io/shop/tests -- make check")]
     Run(Box<vm::run::Run>),
-    /// Run the node of this host. The first one creates a cluster.
+    /// Run Blixard's daemon (the node) on this host. The first node creates a cluster.
     #[command(after_help = "Examples:
   blixard node --bind 127.0.0.1:7001 --data-dir ./data1                             create a cluster
   blixard node --bind 127.0.0.1:7002 --data-dir ./data2 --peers 127.0.0.1:7001      join a cluster
   blixard node --id 3 --join $(blixard cluster token create --addr 127.0.0.1:7001)
   blixard node --config /etc/blixard/blixard.toml --log-format json")]
     Node(local::NodeArgs),
-    /// Show the configuration that a node would start with.
+    /// Show the configuration that `blixard node` would start with.
     #[command(subcommand)]
     Config(local::ConfigVerb),
     /// Save names for clusters, and select the current one.
     #[command(subcommand)]
     Context(context::Verb),
-    /// Show the quorum, admit nodes, change settings, and upgrade.
+    /// Show the quorum, admit hosts, change settings, and upgrade.
     #[command(subcommand)]
     Cluster(ClusterVerb),
     /// Add, list, label, drain and remove hosts.
@@ -127,10 +128,10 @@ enum Verb {
     /// Give HA, replicas, backups and snapshots to all VMs with a label.
     #[command(subcommand)]
     Policy(policy::Verb),
-    /// Keep disks in further folders of a host, such as an SSD and a hard disk.
+    /// Manage storage pools: more places for disks, such as an SSD or a hard disk.
     #[command(subcommand)]
     Pool(pool::Verb),
-    /// Name USB and PCI devices of hosts, which VMs can then get.
+    /// Name USB and PCI devices of hosts, for passthrough to VMs.
     #[command(subcommand)]
     Device(device::Verb),
     /// Separate teams: each has its own VMs, keys and limits.
@@ -139,7 +140,7 @@ enum Verb {
     /// Let users and CI jobs sign in by OpenID Connect.
     #[command(subcommand)]
     Sso(team::Verb),
-    /// Get a role for your key by single sign-on. It prints a page to open, and a code.
+    /// Sign in by single sign-on, to get a role for your key. Prints a URL to open, and a code to enter there.
     #[command(after_help = "Examples:
   blixard login --addr 10.0.0.1:7001
   blixard login --token-file token.jwt          a CI job with its own ID token")]
@@ -163,43 +164,45 @@ enum Verb {
   blixard share list
   blixard share delete 6a1f0c9d2e4b8a37")]
     Share(share::Share),
-    /// Fetch a shared file or folder with its ticket. This needs no node and no cluster on this host.
+    /// Fetch a shared file or folder with its ticket. This needs no cluster.
     #[command(after_help = "Examples:
   blixard fetch TICKET                     write to the shared name
   blixard fetch TICKET ./photos            run it again to resume the transfer
   pass show ticket | blixard fetch -")]
     Fetch(fetch::Fetch),
-    /// Show how hosts reach each other. This includes how well each served as a source of images.
+    /// Show how hosts reach each other. Also shows how reliable each host has been as a source of images.
     #[command(subcommand)]
     Peer(peer::Verb),
-    /// Manage the networks of guests, and check those of hosts.
+    /// Manage the guests' networks, and check the network between hosts.
     #[command(subcommand)]
     Net(network::Verb),
-    /// Find problems of a host, with advice for each. It checks the host itself, its network, peers, consensus and transfers.
+    /// Find problems of a host, with advice for each. The checks cover the host itself, its network, peers, consensus
+    /// and transfers.
     #[command(after_help = "Examples:
-  blixard doctor                             check the node that answers
-  blixard doctor --all                       check every node
-  blixard doctor --test                      prove this host with a tiny guest
+  blixard doctor                             check the host that answers
+  blixard doctor --all                       check every host
+  blixard doctor --test                      test this host with a tiny guest
   blixard doctor --bundle report.tar         write an archive for a bug report
 
-If no node answers, the command checks only this host.
+If no host of the cluster answers, the command checks only this host.
 
 Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for all commands.")]
     Doctor(doctor::Doctor),
-    /// Show transfers of images between nodes, and limit their rate.
+    /// Show transfers of images between hosts, and limit their rate.
     #[command(subcommand)]
     Transfer(transfer::Verb),
     /// Run a relay for hosts that cannot reach each other directly.
     ///
-    /// Start at least one node with `--relay http://HOST:3340`, so that the nodes find the relay. The relay sees which
-    /// nodes communicate, but cannot read their traffic. It asks the cluster which keys to serve. For this it uses your
+    /// Start at least one `blixard node` with `--relay http://HOST:3340`, so that the hosts find the relay. The relay
+    /// sees which hosts communicate, but cannot read their traffic. The relay asks the cluster which keys to serve. For
+    /// this, the relay uses your
     /// client key on this host, which needs the role `viewer`.
     #[command(after_help = "Examples:
   blixard relay --addr TICKET
   blixard relay --addr TICKET --bind 0.0.0.0:443 --certificate chain.pem --key key.pem
   blixard relay --allow KEY --allow KEY                serve only these keys, without a cluster")]
     Relay(relay::RelayArgs),
-    /// Create, run, move and delete virtual machines.
+    /// Create, run, migrate and delete virtual machines.
     #[command(subcommand)]
     Vm(vm::Verb),
     /// Create disks for data that outlive VMs, and attach them.
@@ -211,7 +214,7 @@ Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for 
     /// Make, verify and restore backups, in an S3 bucket or a folder.
     #[command(subcommand)]
     Backup(backup::Verb),
-    /// Follow and cancel work that takes time. That is snapshots, backups, restores, moves and drains.
+    /// Follow and cancel work that takes time. Operations are snapshots, backups, restores, migrations and drains.
     #[command(subcommand)]
     Operation(operation::Verb),
     /// Create and change the VMs that a file describes. Imports their images.
@@ -240,14 +243,14 @@ Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for 
     #[command(after_help = "Examples:
   blixard events                        the last 50 events
   blixard events -f                     the last 50, and new ones as they happen
-  blixard events --vm web -n 1000       all stored events of a vm
+  blixard events --vm web -n 1000       all stored events of a VM
   blixard events -f --host rack -o json   one JSON object per line")]
     Events(event::Events),
     /// Show the logs of all hosts and guests, merged by time. This works without a leader, too.
     #[command(after_help = "Examples:
   blixard logs                                   the last hour
   blixard logs --since 2d --level warn
-  blixard logs -f --vm web                       its console, and what the nodes log about it
+  blixard logs -f --vm web                       its console, and what the hosts log about it
   blixard logs --host rack --grep 'no space' -o json
   blixard logs export ./logs --since 7d")]
     Logs(logs::Logs),

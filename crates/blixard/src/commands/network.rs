@@ -21,7 +21,7 @@ pub(super) enum Verb {
     /// Check the network from a host: UDP, NAT, IPv6, packet size and relays.
     #[command(after_help = "Examples:
   blixard net check
-  blixard net check --host 3            run the check on node 3
+  blixard net check --host 3            run the check on host 3
 
 Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for all commands.")]
     Check {
@@ -100,7 +100,7 @@ Exit codes: 0 if it can connect, 1 if not; others as for all commands.")]
         #[command(flatten)]
         output: Output,
     },
-    /// Join the private network of the guests with this host, until Ctrl-C. It asks sudo for a network device.
+    /// Connect this host to the guests' private network, until Ctrl-C. Uses sudo to create a network device.
     #[command(after_help = "Examples:
   blixard net connect
   curl http://web.internal

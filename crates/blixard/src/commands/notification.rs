@@ -42,11 +42,10 @@ The URL for email is smtp://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS.")]
         /// Send only these topics. Default: all.
         #[arg(long, value_name = "TOPICS", value_delimiter = ',', value_parser = one_of(Topic::ALL, Topic::word))]
         on: Vec<Topic>,
-        /// Send a webhook the body that this service takes. Default: that of the service whose URLs look like this one,
-        /// else json.
+        /// Format the body of a webhook for this service. Default: the service is guessed from the URL, else json.
         #[arg(long = "format", value_name = "FORMAT", value_parser = one_of(WebhookFormat::ALL, WebhookFormat::word))]
         webhook_format: Option<WebhookFormat>,
-        /// Add the headers in this file to each request to a webhook or ntfy: one a line, as "Name: value".
+        /// Add the headers in this file to each request to a webhook or ntfy: one per line, as "Name: value".
         #[arg(long, value_name = "FILE")]
         headers: Option<PathBuf>,
         /// Set the name of the recipient. Default: its kind.
@@ -55,7 +54,7 @@ The URL for email is smtp://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS.")]
         #[command(flatten)]
         output: Output,
     },
-    /// List the recipients, with the notifications that wait for each and the reason.
+    /// List the recipients, with their pending notifications and why those are not delivered yet.
     #[command(after_help = "Examples:
   blixard notify list")]
     List {

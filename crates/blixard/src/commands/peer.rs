@@ -17,14 +17,14 @@ pub(super) enum Verb {
     /// quality as a source of images.
     #[command(after_help = "Examples:
   blixard peer list
-  blixard peer list --host 3                   as seen from node 3
+  blixard peer list --host 3                   as seen from host 3
   blixard peer list -o json                    with the total bytes in both directions
 
-PATH is lan, direct v6, direct v4, via the nodes that forward packets, relay, or none without a connection. LOSS, SENT and \
-RECEIVED cover the last one to two minutes. REASON explains why no better path is in use, and the last failure of the node.
+PATH is lan, direct v6, direct v4, via the hosts that forward packets, relay, or none without a connection. LOSS, SENT and \
+RECEIVED cover the last one to two minutes. REASON explains why no better path is in use, and the last failure of the host.
 
 SCORE begins at 100. Each failure as a source of images lowers it. Content that does not match its hash lowers it to almost 0. \
-Below 50, a node is a source only of content that no other node has. Half of the lost score returns every ten minutes.")]
+Below 50, a host is used only for content that no other host has. Half of the lost score returns every ten minutes.")]
     List {
         /// Show the peers of this host. Default: the host that answers the command.
         #[arg(long = "host", alias = "node", value_name = "HOST", value_parser = hosts::parse)]
@@ -35,7 +35,7 @@ Below 50, a node is a source only of content that no other node has. Half of the
     /// Ping a host repeatedly, over the connection that all requests to it use, and print the round-trip times.
     #[command(after_help = "Examples:
   blixard peer ping 3
-  blixard peer ping 3 --host 2 -n 20        from node 2, twenty times")]
+  blixard peer ping 3 --host 2 -n 20        from host 2, twenty times")]
     Ping {
         #[command(flatten)]
         route: reach::Route,
@@ -48,7 +48,7 @@ Below 50, a node is a source only of content that no other node has. Half of the
     /// Show all paths to a host, the one in use, and why no better path is in use.
     #[command(after_help = "Examples:
   blixard peer show 3
-  blixard peer show 3 --host 2              from node 2")]
+  blixard peer show 3 --host 2              from host 2")]
     #[command(alias = "path")]
     Show {
         #[command(flatten)]

@@ -20,7 +20,7 @@ const ATTEMPTS_MAX: usize = 10;
 /// Commands of `blixard policy`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// Give settings to all VMs with some labels, also to future ones. A VM's own setting wins.
+    /// Apply settings to all VMs with certain labels, including future VMs. A VM's own setting wins.
     #[command(after_help = "Examples:
   blixard policy add prod --label env=prod --ha --backup offsite --every daily --snapshots hourly:24
   blixard policy add base --all --backup nas")]

@@ -12,7 +12,7 @@ use crate::support::{hosts, listing};
 /// Commands of `blixard pool`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// Add a folder of a host as a pool. Pools of one name on several hosts take each other's replicas.
+    /// Add a folder of a host as a pool. A replica is stored in the pool of the same name on another host.
     #[command(after_help = "Examples:
   blixard pool add fast /mnt/nvme/blixard --host rack
   blixard vm create db --image debian --pool fast")]
@@ -23,7 +23,7 @@ pub(super) enum Verb {
         /// The folder on the host. Its file system must be mounted.
         #[arg(value_name = "FOLDER")]
         path: String,
-        /// Take the disks that another cluster has left in the folder. That cluster must no longer use them.
+        /// Adopt the disks that another cluster has left in the folder. That cluster must no longer use them.
         #[arg(long)]
         adopt: bool,
         /// The host that has the folder.
@@ -37,7 +37,7 @@ pub(super) enum Verb {
   blixard pool list
   blixard pool list --host rack")]
     List {
-        /// List only those of this host.
+        /// List only the pools of this host.
         #[arg(long, value_name = "HOST", value_parser = hosts::parse)]
         host: Option<NodeId>,
         #[command(flatten)]
@@ -63,7 +63,7 @@ pub(super) enum Verb {
         /// The names of the pools.
         #[arg(value_name = "POOL", required = true)]
         names: Vec<PoolName>,
-        /// The host that has them.
+        /// The host that has the pools.
         #[arg(long, value_name = "HOST", value_parser = hosts::parse)]
         host: NodeId,
         /// Remove a pool that still has disks, because its file system is gone for good.

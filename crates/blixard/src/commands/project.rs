@@ -16,7 +16,7 @@ pub(super) enum Verb {
   blixard project create shop --vms 20 --vcpus 40 --memory 64G --disk 1T
   blixard vm create web --image debian --project shop")]
     Create(Definition),
-    /// Change the limits of a project, or allow it LANs, ports, devices and targets.
+    /// Change the limits of a project, or let it use LANs, ports, devices and backup targets.
     #[command(after_help = "Examples:
   blixard project set shop --lan office --target offsite --ports 8000-8099
   blixard project set shop --unset memory
@@ -28,7 +28,7 @@ pub(super) enum Verb {
         #[arg(long, value_name = "PROPERTY")]
         unset: Vec<Property>,
     },
-    /// List your projects, with their use beside their limits.
+    /// List your projects, with their usage and their limits.
     #[command(after_help = "Examples:
   blixard project list")]
     List(Output),
@@ -60,34 +60,36 @@ pub(super) struct Definition {
     /// The name of the project.
     #[arg(value_name = "NAME")]
     name: ProjectName,
-    /// Limit the number of its VMs, stopped ones included.
+    /// Limit the number of the project's VMs, including stopped VMs.
     #[arg(long, value_name = "N")]
     vms: Option<u32>,
-    /// Limit the virtual processors of all its VMs.
+    /// Limit the total number of virtual CPUs of the project's VMs.
     #[arg(long, value_name = "N")]
     vcpus: Option<u32>,
-    /// Limit the memory of all its VMs, as in 64G.
+    /// Limit the total memory of the project's VMs, as in 64G.
     #[arg(long, value_name = "SIZE")]
     memory: Option<Mebibytes>,
-    /// Limit the size of its disks and volumes, as in 1T. Each counts once more for each replica.
+    /// Limit the total size of the project's disks and volumes, as in 1T. Each replica counts too.
     #[arg(long, value_name = "SIZE")]
     disk: Option<Mebibytes>,
-    /// Allow its VMs cards in this LAN. May be repeated.
+    /// Let the project's VMs connect to this LAN. May be repeated.
     #[arg(long, value_name = "NAME")]
     lan: Vec<LanName>,
-    /// Allow it backups on this target. May be repeated.
+    /// Let the project store backups on this target. May be repeated.
     #[arg(long, value_name = "TARGET")]
     target: Vec<TargetName>,
-    /// Allow its VMs this device of a host. May be repeated.
+    /// Let the project's VMs use this device of a host. May be repeated.
     #[arg(long, value_name = "DEVICE")]
     device: Vec<blixard_core::DeviceName>,
-    /// Grant it this pool, which then takes no new disks of projects without that grant. May be repeated.
+    /// Let the project use this pool. Projects without this grant can then create no new disks in the pool. May be
+    /// repeated.
     #[arg(long, value_name = "POOL")]
     pool: Vec<blixard_core::PoolName>,
-    /// Allow its VMs to publish at these ports of hosts, as in 8000-8099. May be repeated.
+    /// Let the project's VMs publish on these host ports, as in 8000-8099. May be repeated.
     #[arg(long, value_name = "PORT[-PORT]", value_delimiter = ',')]
     ports: Vec<PortRange>,
-    /// Set the most that its guests reach outside: all, internet or none. `all` includes the networks of their hosts.
+    /// Limit the outbound access of the project's guests: all, internet or none. `all` includes the networks of their
+    /// hosts.
     /// Default: internet.
     #[arg(long, value_name = "WHERE")]
     outbound: Option<Outbound>,

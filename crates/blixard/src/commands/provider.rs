@@ -24,7 +24,7 @@ pub(super) enum Verb {
   blixard provider install
   blixard provider install --dir ./plugins       for `tofu init -plugin-dir ./plugins`")]
     Install {
-        /// Write to this folder of plugins. Default: ~/.terraform.d/plugins.
+        /// Write to this plugin directory. Default: ~/.terraform.d/plugins.
         #[arg(long, value_name = "DIR")]
         dir: Option<PathBuf>,
         #[command(flatten)]

@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Arguments of `blixard cluster recover`.
 #[derive(Debug, Args)]
 pub(super) struct Recover {
-    /// The nodes that are destroyed or switched off for good. Default: all nodes that do not answer.
+    /// The hosts that are destroyed or switched off for good. Default: all hosts that do not answer.
     #[arg(long, value_name = "HOSTS", value_delimiter = ',', value_parser = hosts::parse)]
     lost: Option<Vec<NodeId>>,
     /// Skip the confirmation. Requires --lost.

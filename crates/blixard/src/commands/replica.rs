@@ -11,7 +11,7 @@ use crate::support::output::{self, Table};
 /// Arguments of a failover.
 #[derive(Debug, Clone, Copy, Args)]
 pub(super) struct FailoverArgs {
-    /// Use the replica of this host. Default: the newest one whose host has room.
+    /// Use the replica of this host. Default: the newest replica whose host has enough resources.
     #[arg(long, value_name = "HOST", value_parser = hosts::parse)]
     to: Option<NodeId>,
     #[command(flatten)]

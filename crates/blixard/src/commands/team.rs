@@ -34,7 +34,7 @@ pub(super) enum Verb {
     #[command(after_help = "Examples:
   blixard sso unset")]
     Unset(Output),
-    /// Give a role to each user or CI job whose token has some claims.
+    /// Give a role to each user or CI job whose token has the given claims.
     #[command(after_help = "Examples:
   blixard sso allow groups=shop --role operator --project shop
   blixard sso allow email=ada@example.org --role admin --ttl 1h
@@ -72,7 +72,8 @@ pub(super) struct Provider {
     /// The URL of the issuer.
     #[arg(value_name = "ISSUER")]
     issuer: String,
-    /// Use this client of the provider. It needs the device flow, and for a dashboard the redirect URI URL/login/callback.
+    /// Use this client id at the provider. The client needs the device flow, and for a dashboard the redirect URI
+    /// URL/login/callback.
     #[arg(long, value_name = "ID")]
     client_id: String,
     /// Read the secret of that client from this file, or from standard input for -. A public client has none.
@@ -84,13 +85,14 @@ pub(super) struct Provider {
     /// Read the secret of that second client from this file.
     #[arg(long, value_name = "FILE", requires = "device_client_id")]
     device_secret_file: Option<PathBuf>,
-    /// Ask for this scope. May be repeated. Default: those of profile, email and groups that the provider has.
+    /// Ask for this scope. May be repeated. Default: profile, email and groups, as far as the provider supports them.
     #[arg(long, value_name = "SCOPE", value_delimiter = ',')]
     scope: Vec<String>,
     /// End the roles of a login after this time. Default: 12h.
     #[arg(long, value_name = "TIME", value_parser = values::duration)]
     ttl: Option<Duration>,
-    /// Trust only the certificates in this PEM file: that of the provider's authority, or a self-signed one with CA:FALSE.
+    /// Trust only the certificates in this PEM file: the certificate of the provider's certificate authority, or a
+    /// self-signed certificate with CA:FALSE.
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
     #[command(flatten)]
@@ -100,14 +102,14 @@ pub(super) struct Provider {
 /// Arguments of `blixard sso allow`.
 #[derive(Debug, Args)]
 pub(super) struct Allow {
-    /// The claims that a token must have, all of them. A value may end with *, and *@example.org is each address of a
-    /// domain.
+    /// The claims that a token must have. All of them must match. A value may end with *, and *@example.org matches
+    /// every address of that domain.
     #[arg(value_name = "CLAIM=VALUE", required = true, value_parser = claim)]
     claims: Vec<(String, String)>,
-    /// Give this role. With --project, it holds only in that project.
+    /// Give this role. With --project, the role applies only in that project.
     #[arg(long, value_name = "viewer|operator|admin")]
     role: ClientRole,
-    /// Admit CI jobs with tokens of this issuer, and no users.
+    /// Admit CI jobs with tokens from this issuer, instead of users.
     #[arg(long, value_name = "URL")]
     issuer: Option<String>,
     /// End the role after this time. Default: that of the provider, or 1h for a CI job.

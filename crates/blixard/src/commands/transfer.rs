@@ -64,9 +64,9 @@ pub(super) enum Verb {
     /// Limit the rate at which a host sends and receives image content, or show its limits. Changes take effect at once
     /// and are permanent.
     #[command(after_help = "Examples:
-  blixard transfer limit                                   show the limits of the node that answers
+  blixard transfer limit                                   show the limits of the host that answers
   blixard transfer limit --up 20MiB/s --down 50MiB/s
-  blixard transfer limit --up 5MiB/s --peer 3 --host 1     what node 1 sends to node 3
+  blixard transfer limit --up 5MiB/s --peer 3 --host 1     what host 1 sends to host 3
   blixard transfer limit --up none --down none")]
     Limit(Limit),
 }

@@ -29,7 +29,8 @@ pub(super) enum Verb {
         #[command(flatten)]
         output: Output,
     },
-    /// Bring a VM or volume back, or give an existing one its disks from the trash. A VM stays off.
+    /// Bring a VM or volume back, or restore the disks of an existing VM or volume from the trash. A restored VM is not
+    /// started.
     #[command(after_help = "Examples:
   blixard trash restore db                      its entry with the newest content
   blixard trash restore db --name db-old        if another VM has its name now

@@ -32,7 +32,7 @@ pub(super) struct Ui {
     /// Only print the link, and do not open a browser.
     #[arg(long)]
     no_open: bool,
-    /// Print a link to the dashboard that this host serves with its setting ui.listen, and end.
+    /// Print a link to the dashboard that this host serves with its setting ui.listen, and exit.
     #[arg(long = "host", alias = "node", value_name = "HOST", conflicts_with = "listen", value_parser = hosts::parse)]
     node: Option<NodeId>,
 }

@@ -31,7 +31,8 @@ const POLL: Duration = Duration::from_millis(100);
 /// Commands of `blixard volume`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// Create a volume, empty or as a copy of an image. It gets the host of the first VM that has it.
+    /// Create a volume, empty or as a copy of an image. The volume is stored on the host of the first VM that it is
+    /// attached to.
     #[command(after_help = "Examples:
   blixard volume create data --size 100G
   blixard volume create data --size 100G --replicas 1
@@ -42,13 +43,13 @@ pub(super) enum Verb {
         /// The size, such as 100G. Default for --image: that of its disk.
         #[arg(long, value_name = "SIZE", value_parser = values::mebibytes, required_unless_present = "image")]
         size: Option<u64>,
-        /// Begin with the content of this image, which `blixard image import --data` makes of a disk's file.
+        /// Fill the volume from this image. `blixard image import --data` makes such an image from a disk file.
         #[arg(long, value_name = "NAME")]
         image: Option<ImageName>,
-        /// Keep this many copies on other hosts, also while no VM has the volume.
+        /// Keep this many replicas on other hosts, also while the volume is detached.
         #[arg(long, value_name = "N", value_parser = values::replicas)]
         replicas: Option<u8>,
-        /// Keep it in this pool. Default: default.
+        /// Store the volume in this pool. Default: default.
         #[arg(long, value_name = "POOL")]
         pool: Option<PoolName>,
     },
@@ -58,7 +59,7 @@ pub(super) enum Verb {
     Move {
         #[command(flatten)]
         volume: Named,
-        /// The new pool. The old one ends a move that is in progress.
+        /// The new pool. Name the old pool to cancel a move that is in progress.
         #[arg(long, value_name = "POOL")]
         pool: PoolName,
         #[command(flatten)]
@@ -73,11 +74,11 @@ pub(super) enum Verb {
   blixard volume show data")]
     #[command(alias = "status")]
     Show(Named),
-    /// Give a volume to a running or stopped VM. A volume of another host is moved first.
+    /// Attach a volume to a running or stopped VM. A volume on another host is first moved to the VM's host.
     #[command(after_help = "Examples:
   blixard volume attach data db
 
-A Linux guest finds it as /dev/disk/by-id/scsi-0QEMU_QEMU_HARDDISK_data.")]
+A Linux guest finds the volume as /dev/disk/by-id/scsi-0QEMU_QEMU_HARDDISK_data.")]
     Attach {
         #[command(flatten)]
         volume: Named,
@@ -87,13 +88,13 @@ A Linux guest finds it as /dev/disk/by-id/scsi-0QEMU_QEMU_HARDDISK_data.")]
         #[command(flatten)]
         waiting: Waiting,
     },
-    /// Take a volume from its VM. Its data stays.
+    /// Detach a volume from its VM. The data is kept.
     #[command(after_help = "Examples:
   blixard volume detach data")]
     Detach {
         #[command(flatten)]
         volume: Named,
-        /// Detach it even if the guest may have it mounted. Data that the guest has not written is lost.
+        /// Detach the volume even if the guest may have it mounted. Data that the guest has not written is lost.
         #[arg(long)]
         force: bool,
         #[command(flatten)]
@@ -109,11 +110,11 @@ A Linux guest finds it as /dev/disk/by-id/scsi-0QEMU_QEMU_HARDDISK_data.")]
         /// The new size. A volume cannot shrink.
         #[arg(long, value_name = "SIZE", value_parser = values::mebibytes, group = "change")]
         size: Option<u64>,
-        /// Keep this many copies on other hosts, also while no VM has the volume.
+        /// Keep this many replicas on other hosts, also while the volume is detached.
         #[arg(long, value_name = "N", value_parser = values::replicas, group = "change")]
         replicas: Option<u8>,
     },
-    /// Delete volumes that no VM has. Their files and replicas go to the trash.
+    /// Delete volumes that are not attached. Their files and replicas go to the trash.
     #[command(after_help = "Examples:
   blixard volume delete data")]
     Delete {
@@ -122,7 +123,8 @@ A Linux guest finds it as /dev/disk/by-id/scsi-0QEMU_QEMU_HARDDISK_data.")]
         names: Vec<VolumeName>,
         #[command(flatten)]
         output: Output,
-        /// Erase the volume and its replicas at once, and its entries in the trash.
+        /// Erase the volume and its replicas at once, bypassing the trash. Also erase the volume's entries in the
+        /// trash.
         #[arg(long)]
         purge: bool,
         #[command(flatten)]

@@ -14,7 +14,7 @@ const DESTINATION_BYTES_MAX: usize = 512;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct SshFlags {
-    /// Connect to this port of ssh, unless a host is named with its own, as in root@rack:2222.
+    /// Connect to this ssh port, unless a host is given with its own port, as in root@rack:2222.
     #[arg(short, long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..))]
     port: Option<u16>,
     /// Log in with the private key in this file.

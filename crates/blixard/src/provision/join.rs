@@ -29,7 +29,7 @@ struct Setup {
     ssh: SshFlags,
     #[command(flatten)]
     release: ReleaseFlag,
-    /// Do not prove the host with a tiny guest first. Use it for a host that will run no VMs.
+    /// Do not test the host with a tiny guest first. Use this flag for a host that will run no VMs.
     #[arg(long)]
     no_test: bool,
 }
@@ -37,7 +37,7 @@ struct Setup {
 /// Arguments of `blixard host init`.
 #[derive(Debug, Args)]
 pub(crate) struct Creation {
-    /// The host, as for ssh. Its user is root, or may use sudo without a password.
+    /// The host, as for ssh. The user must be root, or be allowed to use sudo.
     #[arg(value_name = "[USER@]HOST")]
     destination: Destination,
     /// Save the cluster as the context with this name.
@@ -52,7 +52,7 @@ pub(crate) struct Creation {
 /// Arguments of `blixard host add`.
 #[derive(Debug, Args)]
 pub(crate) struct Addition {
-    /// The hosts, as for ssh. Their users are root, or may use sudo without a password.
+    /// The hosts, as for ssh. Each user must be root, or be allowed to use sudo.
     #[arg(value_name = "[USER@]HOST", required = true)]
     destinations: Vec<Destination>,
     #[command(flatten)]

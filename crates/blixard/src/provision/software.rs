@@ -18,7 +18,7 @@ const INSTALLER_BYTES_MAX: u64 = 1 << 20;
 #[derive(Debug, Args)]
 pub(crate) struct ReleaseFlag {
     /// Install the packages of the release in this folder, from `cargo xtask dist` or `sh install.sh --download DIR`.
-    /// Default: send this program, which goes to /usr/local.
+    /// Default: copy this program to /usr/local on the host.
     #[arg(long, value_name = "DIR")]
     release: Option<PathBuf>,
 }

@@ -98,10 +98,10 @@ struct Streams {
     /// Give the command a terminal.
     #[arg(short, long, action = ArgAction::Count, overrides_with = "no_tty")]
     tty: u8,
-    /// Give it no terminal. This is the default for a command.
+    /// Give the command no terminal. This is the default for a command.
     #[arg(short = 'T', long)]
     no_tty: bool,
-    /// Give it no input, so that a loop around this command keeps its own.
+    /// Do not pass standard input to the command, as with `ssh -n`. Use this in a shell loop that reads input.
     #[arg(short = 'n', long)]
     no_stdin: bool,
 }
@@ -148,7 +148,7 @@ pub(crate) struct ExecArgs {
     /// Pass your standard input to the command. This is the default.
     #[arg(short, long, conflicts_with = "no_stdin")]
     interactive: bool,
-    /// Set this environment variable; without a value, to your own. May be repeated.
+    /// Set this environment variable. Without a value, use the value from your shell. May be repeated.
     #[arg(short, long, value_name = "NAME[=VALUE]", value_parser = variable)]
     env: Vec<OsString>,
     /// Run the command in this folder.

@@ -41,19 +41,22 @@ const CLOSE_STEPS: usize = 5;
 /// context.
 #[derive(Debug, Args)]
 pub(crate) struct NodeAddress {
-    /// Ask the node at this address.
+    /// Connect to the host at this address.
     ///
-    /// It is HOST:PORT, a registry file, a ticket, an endpoint id or dns:NAME. Without it, the first of these counts:
-    /// --context, BLIXARD_NODE_ADDR, BLIXARD_CONTEXT, BLIXARD_KEY, the current context, the nodes that you started on this host.
+    /// The address is HOST:PORT, a registry file, a ticket, an endpoint id or dns:NAME. Without this flag, the first of
+    /// these that is set applies:
+    /// --context, BLIXARD_NODE_ADDR, BLIXARD_CONTEXT, BLIXARD_KEY, the current context, a `blixard node` that you
+    /// started on this host.
     #[arg(id = ADDR, long, global = true, value_name = "NODE")]
     address: Option<String>,
-    /// Ask the cluster of this context, from `blixard context list`.
+    /// Use the cluster of this context, from `blixard context list`.
     #[arg(id = CONTEXT, long, global = true, value_name = "NAME", conflicts_with = ADDR)]
     context: Option<ContextName>,
     /// Work in this project.
     ///
-    /// Without it, the first of these counts: BLIXARD_PROJECT, the project of the context, the only project of your key.
-    /// Otherwise, names are in the project default, and lists have all your projects.
+    /// Without this flag, the first of these that is set applies: BLIXARD_PROJECT, the project of the context, the only
+    /// project of your key.
+    /// If none is set, names refer to the project `default`, and lists show all your projects.
     #[arg(id = PROJECT, long, global = true, value_name = "NAME", hide_short_help = true)]
     project: Option<ProjectName>,
     /// True if the command prints for people, and so needs the names of the hosts.

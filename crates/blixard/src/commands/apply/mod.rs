@@ -31,7 +31,7 @@ pub(super) struct Apply {
     /// Show what would change and when it would apply, and change nothing.
     #[arg(long)]
     dry_run: bool,
-    /// Delete the VMs that this file once made and no longer has, with their disks.
+    /// Delete the VMs that were created from this file and are no longer in it, with their disks.
     #[arg(long)]
     prune: bool,
     /// Delete this VM with its disk, and create it again. May be repeated.

@@ -20,11 +20,11 @@ const DAY_MS: u64 = 24 * 3600 * 1000;
 
 #[derive(Debug, Args)]
 pub(in crate::commands) struct Attach {
-    /// The id of a backup, or the name of a VM for its newest one. After @ may follow the name of a snapshot, or the
-    /// latest time of the backup in UTC: yesterday, 2027-01-31 or 2027-01-31T18:00:00.
+    /// The id of a backup, or the name of a VM for its newest backup. Add @SNAPSHOT for a snapshot, or @TIME for the
+    /// last backup up to that time in UTC: yesterday, 2027-01-31 or 2027-01-31T18:00:00.
     #[arg(value_name = "BACKUP|VM[@WHEN]")]
     point: WantedPoint,
-    /// Give the disks to the guest of this VM.
+    /// Attach the disks to this VM.
     #[arg(long, value_name = "VM")]
     to: VmName,
     /// Use only this target, and no snapshot. Default: all.
@@ -39,7 +39,7 @@ pub(in crate::commands) struct Detach {
     /// The ids of the backups or snapshots. Default: all.
     #[arg(value_name = "ID")]
     points: Vec<PointId>,
-    /// Take the disks from the guest of this VM.
+    /// Detach the disks from this VM.
     #[arg(long, value_name = "VM")]
     from: VmName,
     #[command(flatten)]

@@ -26,7 +26,7 @@ pub(in crate::commands) struct Access {
     /// Put the name of the bucket into the host name of the server, for servers that need that.
     #[arg(long)]
     virtual_host: bool,
-    /// Trust only the certificates in this PEM file: that of the S3 server, or of its authority.
+    /// Trust only the certificates in this PEM file: the certificate of the S3 server, or of its certificate authority.
     #[arg(long, value_name = "FILE")]
     ca_file: Option<PathBuf>,
     /// Use the key in this file.

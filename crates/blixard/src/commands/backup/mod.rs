@@ -33,14 +33,15 @@ pub(super) enum Verb {
     /// Add, list and remove the buckets and folders that store backups.
     #[command(subcommand)]
     Target(target::Verb),
-    /// Make a backup of VMs now. Each stays until it is deleted. `blixard vm set --backup` schedules backups.
+    /// Make a backup of VMs now. Such a backup is kept until you delete it. `blixard vm set --backup` schedules
+    /// backups.
     #[command(after_help = "Examples:
   blixard backup create db
   blixard backup create db --target offsite")]
     Create {
         #[command(flatten)]
         vms: super::vm::Selection,
-        /// Write to this target. Default: that of the VM's schedule, else the only one.
+        /// Write to this target. Default: the target of the VM's schedule, else the cluster's only target.
         #[arg(long, value_name = "TARGET")]
         target: Option<TargetName>,
         #[command(flatten)]
@@ -57,7 +58,7 @@ pub(super) enum Verb {
   blixard backup show db                the newest backup of a VM
   blixard backup show 5c1f0a9d2e4b8a37")]
     Show {
-        /// The id of a backup, or the name of a VM for its newest one.
+        /// The id of a backup, or the name of a VM for its newest backup.
         #[arg(value_name = "BACKUP|VM")]
         backup: Wanted,
         /// Use only this target. Default: all.
@@ -81,7 +82,7 @@ The exit code is 13 if a backup is damaged.")]
   blixard backup restore db --name db-yesterday     as a copy beside db
   blixard backup restore db --name db2 --take-over  when the host of db is lost")]
     Restore(Restore),
-    /// Give a running guest a backup or snapshot as read-only disks, to copy single files from it.
+    /// Attach a backup or snapshot to a running guest as read-only disks, to restore single files.
     #[command(after_help = "Examples:
   blixard backup attach db --to rescue                  the newest backup of db
   blixard backup attach db@yesterday --to rescue        the last one before today
@@ -89,7 +90,7 @@ The exit code is 13 if a backup is damaged.")]
 
 Only what the guest reads is fetched. The guest has the disks until it stops or reboots.")]
     Attach(attachment::Attach),
-    /// Take attached backups and snapshots from a guest. Unmount them first.
+    /// Detach backups and snapshots from a guest. Unmount them first.
     #[command(after_help = "Examples:
   blixard backup detach --from rescue
   blixard backup detach 6a1f0c9d2e4b8a37 --from rescue")]
@@ -104,12 +105,13 @@ Only what the guest reads is fetched. The guest has the disks until it stops or 
         #[command(flatten)]
         output: Output,
     },
-    /// Write a backup as plain files, without a cluster: its disk as qcow2, and all else that the VM boots from.
+    /// Write a backup as plain files, without a cluster: its disk as qcow2, and the other files that the VM needs to
+    /// boot.
     #[command(after_help = "Examples:
   blixard backup extract db ./db --from /mnt/backups --key-file blixard-nas.key
   blixard backup extract 6a1f0c9d2e4b8a37 ./db --from s3://bucket/path --key-file saved.key")]
     Extract {
-        /// The id of a backup, or the name of a VM for its newest one.
+        /// The id of a backup, or the name of a VM for its newest backup.
         #[arg(value_name = "BACKUP|VM")]
         backup: Wanted,
         /// The folder to create.
@@ -123,7 +125,7 @@ Only what the guest reads is fetched. The guest has the disks until it stops or 
         #[command(flatten)]
         output: Output,
     },
-    /// Delete backups, and free the space that no other one needs.
+    /// Delete backups, and free the space that no other backup needs.
     #[command(after_help = "Examples:
   blixard backup delete 6a1f0c9d2e4b8a37")]
     Delete(Delete),
@@ -148,16 +150,16 @@ pub(super) struct Survey {
 
 #[derive(Debug, Args)]
 pub(super) struct Restore {
-    /// The id of a backup, or the name of a VM for its newest one.
+    /// The id of a backup, or the name of a VM for its newest backup.
     #[arg(value_name = "BACKUP|VM")]
     backup: Wanted,
-    /// Create a new VM with this name. An existing one keeps its disks.
+    /// Create a new VM with this name. The original VM keeps its disks.
     #[arg(long, value_name = "NAME")]
     name: Option<VmName>,
     /// Shut a running guest down first, and start it again afterwards.
     #[arg(long, conflicts_with = "name")]
     restart: bool,
-    /// Once the new VM has its disks, start it, and stop the VM of the backup.
+    /// When the restore is complete, start the new VM, and stop the original VM.
     #[arg(long, requires = "name")]
     take_over: bool,
     /// Use only this target. Default: all.

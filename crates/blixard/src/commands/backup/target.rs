@@ -17,11 +17,11 @@ use crate::support::output::{self, Output, Table};
 /// Commands of `blixard backup target`.
 #[derive(Debug, Subcommand)]
 pub(in crate::commands) enum Verb {
-    /// Add an S3 bucket, or a folder that all hosts mount. For a target that exists, replace its credentials.
+    /// Add an S3 bucket, or a folder that all hosts mount. If the target exists, replace its credentials.
     ///
-    /// Backups are encrypted with the key in the file blixard-NAME.key, or in the one that --key-file names. This command
-    /// creates that file if it is missing, for a known target with the cluster's key. Keep a copy outside of the cluster: a
-    /// new cluster needs it for a restore.
+    /// Backups are encrypted with the key in the file blixard-NAME.key, or in the one that --key-file names. This
+    /// command creates that file if it is missing. For a target that the cluster already has, the file gets the
+    /// existing key. Keep a copy outside the cluster: a new cluster needs the key for a restore.
     #[command(after_help = "Examples:
   blixard backup target add nas /mnt/backups
   blixard backup target add offsite s3://bucket/path --endpoint https://s3.example.org
@@ -29,7 +29,7 @@ pub(in crate::commands) enum Verb {
 
 The credentials of a bucket come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.")]
     Add(Add),
-    /// List the targets, with the VMs whose backups each gets.
+    /// List the targets, and the VMs that are backed up to each.
     #[command(after_help = "Examples:
   blixard backup target list")]
     List {
@@ -46,7 +46,7 @@ The credentials of a bucket come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KE
         #[command(flatten)]
         output: Output,
     },
-    /// Write the key of a target to a file. A new cluster needs it for a restore.
+    /// Write the key of a target to a file. A new cluster needs the key for a restore.
     #[command(after_help = "Examples:
   blixard backup target export-key nas
   blixard backup target export-key nas --key-file /media/stick/nas.key")]
@@ -85,8 +85,8 @@ pub(in crate::commands) struct Add {
     location: String,
     #[command(flatten)]
     access: Access,
-    /// Store the backups without encryption. Each reader of the location then has the data of the guests, and can log in
-    /// to them through the cluster's tunnels.
+    /// Store the backups without encryption. Any user who can read the location can then read the guests' data, and log
+    /// in to the guests through the cluster's tunnels.
     #[arg(long, conflicts_with = "key_file")]
     no_encryption: bool,
     #[command(flatten)]

@@ -25,10 +25,10 @@ const SECRET_SETTING: &str = "join";
 /// Commands of `blixard config`.
 #[derive(Debug, Subcommand)]
 pub(in crate::commands) enum Verb {
-    /// Show the settings that a node would start with, and the origin of each value.
+    /// Show the settings that `blixard node` would start with, and the origin of each value.
     ///
-    /// Flags take precedence over environment variables, these over the configuration file, and that over the defaults.
-    /// A variable is BLIXARD_ and the setting in capitals, as in BLIXARD_RAFT_HEARTBEAT_MS.
+    /// The order of precedence is: flags, environment variables, the configuration file, the defaults. The name of a
+    /// variable is BLIXARD_ followed by the setting in capitals, as in BLIXARD_RAFT_HEARTBEAT_MS.
     #[command(after_help = "Examples:
   blixard config show
   blixard config show --config ./blixard.toml -o json
@@ -66,17 +66,18 @@ impl ValueEnum for Hypervisor {
 /// Settings of a node that have flags.
 #[derive(Debug, Default, Args)]
 pub(in crate::commands) struct NodeSettings {
-    /// Set the node's number, unique in the cluster. Default: that of the data directory, or the next free one.
+    /// Set the node's number, unique in the cluster. Default: the number stored in the data directory, or the next free
+    /// number.
     #[arg(long, value_name = "N", value_parser = values::node_id)]
     id: Option<NodeId>,
     /// Set the UDP address for traffic between hosts. The HTTP port is 1000 higher. [default: 0.0.0.0:7001]
     #[arg(long, value_name = "ADDRESS:PORT", value_parser = values::bind)]
     bind: Option<SocketAddr>,
-    /// Store all files of the node in this folder. [default: /var/lib/blixard]
+    /// Store all data of this host in this data directory. [default: /var/lib/blixard]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Join the cluster of this node: HOST:PORT of its --bind, or a DNS name of the cluster, as
-    /// dns:cluster.example.org. Repeat the flag for more nodes: they are tried in turn.
+    /// Join the cluster of this host: HOST:PORT of its --bind, or a DNS name of the cluster, as
+    /// dns:cluster.example.org. Repeat the flag for more hosts: they are tried in turn.
     #[arg(long = "peers", value_name = "HOST:PORT", value_delimiter = ',', value_parser = values::peer)]
     peers: Vec<String>,
     /// Join with this ticket from `blixard cluster token create`. Set BLIXARD_JOIN instead to hide it from other users
@@ -86,7 +87,7 @@ pub(in crate::commands) struct NodeSettings {
     /// Read this configuration file. [default: /etc/blixard/blixard.toml, if it exists]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Add a label to this node, for `blixard vm create --require`. May be repeated.
+    /// Add a label to this host, for `blixard vm create --require`. May be repeated.
     #[arg(long = "label", value_name = "KEY=VALUE", value_parser = values::node_label)]
     labels: Vec<Label>,
     /// Use this relay for peers without a direct connection. May be repeated.
@@ -95,8 +96,8 @@ pub(in crate::commands) struct NodeSettings {
     /// Send traces to this collector, over OTLP with HTTP, as in http://127.0.0.1:4318. Default: no traces.
     #[arg(long, value_name = "URL")]
     otlp_endpoint: Option<String>,
-    /// Only vote: run no VMs and store no images. A small host as a witness lets a cluster of two others survive the
-    /// loss of one host.
+    /// Only vote: run no VMs and store no images. A small host as a witness lets a cluster with two other hosts survive
+    /// the loss of any one host.
     #[arg(long)]
     witness: bool,
     /// Select the hypervisor that runs the guests. [default: qemu]

@@ -16,7 +16,7 @@ const NUMBER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 /// Arguments of `blixard cluster join`.
 #[derive(Debug, Args)]
 pub(in crate::commands) struct JoinArgs {
-    /// Show each method of finding the cluster, and the answer of each node.
+    /// Show each method of finding the cluster, and the answer of each host.
     #[arg(long)]
     explain: bool,
     #[command(flatten)]

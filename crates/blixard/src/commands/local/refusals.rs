@@ -24,7 +24,7 @@ pub(super) type JoinArgs = Unused;
 /// Commands of `blixard config`.
 #[derive(Debug, Subcommand)]
 pub(super) enum ConfigVerb {
-    /// Show the settings that a node would start with. Only a host has this command.
+    /// Show the settings that `blixard node` would start with. Only a host has this command.
     Show(Unused),
 }
 

@@ -20,16 +20,16 @@ use follow::Follower;
 /// Commands of `blixard operation`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// List the operations that run, and the last ones that have ended.
+    /// List running and recently finished operations.
     #[command(after_help = "Examples:
   blixard operation list
   blixard operation list --vm db
   blixard operation list --running -o name")]
     List {
-        /// List only those of this VM.
+        /// List only the operations of this VM.
         #[arg(long, value_name = "NAME")]
         vm: Option<VmName>,
-        /// List only those that have not ended.
+        /// List only the operations that have not finished.
         #[arg(long)]
         running: bool,
         /// List at most this many.
@@ -49,11 +49,11 @@ pub(super) enum Verb {
     Wait {
         #[command(flatten)]
         operation: Named,
-        /// Wait at most this long, then end with exit code 9. The operation continues after that.
+        /// Wait at most this long, then exit with code 9. The operation continues after that.
         #[arg(long, value_name = "TIME", value_parser = values::duration)]
         wait: Option<Duration>,
     },
-    /// Cancel an operation. A restore can be cancelled until it writes to the disk.
+    /// Cancel an operation. Below feature level 5, a restore can be cancelled only until it writes to the disk.
     #[command(after_help = "Examples:
   blixard operation cancel 6a1f0c9d2e4b8a37")]
     Cancel(Named),

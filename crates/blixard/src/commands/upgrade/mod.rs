@@ -27,11 +27,12 @@ const DRAINS_AT_ONCE: usize = 8;
 #[derive(Debug, Args)]
 #[command(mut_arg("release", |flag| flag.requires("apply")))]
 pub(super) struct Upgrade {
-    /// Upgrade the hosts over ssh, one at a time. Guests keep running. A host whose new program does not start returns to
-    /// the old one, and the upgrade ends there.
+    /// Upgrade the hosts over ssh, one at a time. Guests keep running. If the new version does not start on a host,
+    /// that host is rolled back, and the upgrade stops.
     #[arg(long)]
     apply: bool,
-    /// Log in to these hosts, named as for ssh. Default: as an earlier `host init`, `host add` or upgrade of yours did.
+    /// Log in to these hosts, named as for ssh. Default: the logins that you used in an earlier `host init`, `host add`
+    /// or upgrade.
     #[arg(long, value_name = "[USER@]HOST", num_args = 1.., requires = "apply")]
     ssh: Vec<Destination>,
     #[command(flatten)]

@@ -58,7 +58,7 @@ pub(in crate::commands) enum Verb {
 The exit code is that of the command, 128 + N if signal N ends it, or 255 if the connection fails."
     )]
     Ssh(ssh::SshArgs),
-    /// Run a command in the guest. It gets your standard input and output. Ctrl-C interrupts it there.
+    /// Run a command in the guest. The command uses your standard input and output, and Ctrl-C interrupts it.
     #[command(after_help = "Examples:
   blixard vm exec web -- uname -a
   blixard vm exec web 'ls /var/log | wc -l'
@@ -67,7 +67,7 @@ The exit code is that of the command, 128 + N if signal N ends it, or 255 if the
 
 The exit code is that of the command, 128 + N if signal N ends it, or 255 if the connection fails.")]
     Exec(ssh::ExecArgs),
-    /// Copy files and folders to or from a guest. They keep their links, modes and times.
+    /// Copy files and folders to or from a guest. Links, modes and times are preserved.
     #[command(after_help = "Examples:
   blixard vm cp ./site web:/var/www        makes /var/www/site
   blixard vm cp ./site/. web:/var/www      copies only the content of the folder
@@ -114,7 +114,7 @@ The exit code is that of the command, 128 + N if signal N ends it, or 255 if the
         #[command(flatten)]
         output: Output,
     },
-    /// Save the disk of a VM on its host, and bring it back.
+    /// Create, restore and delete snapshots of a VM's disks.
     #[command(subcommand)]
     Snapshot(super::snapshot::Verb),
     /// Cancel the snapshots and backups of a VM that are in progress.
@@ -131,18 +131,18 @@ The exit code is that of the command, 128 + N if signal N ends it, or 255 if the
   blixard vm clone db db-test
   blixard vm clone db db-test --snapshot before-upgrade")]
     Clone(super::snapshot::CloneArgs),
-    /// Move a VM to another host, also while it runs. Its disks, volumes and snapshots move with it.
+    /// Migrate a VM to another host, also while it runs. Its disks, volumes and snapshots move with it.
     #[command(
         visible_alias = "move",
         after_help = "Examples:
   blixard vm migrate web --to attic
-  blixard vm migrate web --dry-run          show the node, the expected pause and what ends
+  blixard vm migrate web --dry-run          show the target host, the expected pause and what is interrupted
   blixard vm migrate web --to attic --cold  between hosts that differ too much
 
-Ctrl-C cancels the move, and the guest runs on where it is."
+Ctrl-C cancels the migration, and the guest keeps running on its current host."
     )]
     Migrate(super::migration::MigrateArgs),
-    /// Save the memory of running guests on their hosts, and end them.
+    /// Suspend running guests to disk, like hibernation.
     #[command(after_help = "Examples:
   blixard vm suspend web
 
@@ -155,7 +155,7 @@ Ctrl-C cancels the move, and the guest runs on where it is."
         #[command(flatten)]
         output: Output,
     },
-    /// Continue suspended guests.
+    /// Resume suspended guests.
     #[command(after_help = "Examples:
   blixard vm resume web")]
     Resume {
@@ -168,7 +168,7 @@ Ctrl-C cancels the move, and the guest runs on where it is."
     },
     /// Bring back a VM whose disks are lost, from its best replica, snapshot or backup.
     Recover(super::recover::Arguments),
-    /// Continue a VM from a replica, after the loss of its host.
+    /// Restart a VM from a replica, after the loss of its host.
     #[command(after_help = "Examples:
   blixard vm failover db
   blixard vm failover db --to cloud --yes
@@ -184,7 +184,7 @@ Make sure first that the lost host is off. Without a terminal, the command needs
         #[command(flatten)]
         output: Output,
     },
-    /// Write the disk of a VM to a qcow2 file. The VM may run, and the file needs no other one.
+    /// Write the disk of a VM to a qcow2 file. The VM may run, and the file needs no backing file.
     #[command(after_help = "Examples:
   blixard vm export-disk db db.qcow2
   blixard vm export-disk db db.qcow2 --snapshot before-upgrade
@@ -226,7 +226,7 @@ Make sure first that the lost host is off. Without a terminal, the command needs
     #[command(after_help = "Examples:
   blixard vm stop web
   blixard vm stop web --grace 2m
-  blixard vm stop web --wait 10s || echo 'not stopped yet, or its node is unreachable'
+  blixard vm stop web --wait 10s || echo 'not stopped yet, or its host is unreachable'
   blixard vm stop web --force")]
     Stop {
         #[command(flatten)]
@@ -238,7 +238,7 @@ Make sure first that the lost host is off. Without a terminal, the command needs
         #[command(flatten)]
         output: Output,
     },
-    /// Shut VMs down, and start them again. They restart one after the other, until one fails.
+    /// Shut VMs down, and start them again. The VMs restart one at a time, and the command stops at the first failure.
     #[command(after_help = "Examples:
   blixard vm restart web
   blixard vm restart web --force")]
@@ -260,7 +260,8 @@ Make sure first that the lost host is off. Without a terminal, the command needs
     Delete {
         #[command(flatten)]
         vms: Selection,
-        /// Erase its disk, snapshots and replicas at once, and its entries in the trash.
+        /// Erase the VM's disk, snapshots and replicas at once, bypassing the trash. Also erase the VM's entries in the
+        /// trash.
         #[arg(long)]
         purge: bool,
         #[command(flatten)]
@@ -284,7 +285,7 @@ Make sure first that the lost host is off. Without a terminal, the command needs
     /// Show which hosts fit a VM, and why the others do not.
     #[command(after_help = "Examples:
   blixard vm explain web
-  blixard vm explain web -o name      only the nodes that fit")]
+  blixard vm explain web -o name      only the hosts that fit")]
     Explain {
         #[command(flatten)]
         vm: Named,
@@ -315,7 +316,7 @@ Make sure first that the lost host is off. Without a terminal, the command needs
   blixard vm logs web
   blixard vm logs -f --tail 20 web")]
     Logs(logs::Logs),
-    /// Connect to the guest's serial console. Ctrl-] leaves it; the guest continues to run.
+    /// Connect to the guest's serial console. Ctrl-] disconnects; the guest continues to run.
     #[command(after_help = "Examples:
   blixard vm console web
   echo 'uname -a' | blixard vm console web      type this, print the answer, and exit")]
@@ -381,7 +382,7 @@ pub(in crate::commands) struct Waiting {
     /// Return as soon as the request is accepted.
     #[arg(long)]
     no_wait: bool,
-    /// Wait at most this long, then end with exit code 9. Default: 5m, then exit code 8.
+    /// Wait at most this long, then exit with code 9. Default: 5m, then exit code 8.
     ///
     /// The request itself continues after that.
     #[arg(long, value_name = "TIME", value_parser = values::duration, conflicts_with = "no_wait")]
@@ -426,7 +427,7 @@ pub(in crate::commands) struct Stopping {
     /// Return as soon as the request is accepted.
     #[arg(long)]
     no_wait: bool,
-    /// Wait at most this long for the result, then end with exit code 9. The request itself continues after that.
+    /// Wait at most this long for the result, then exit with code 9. The request itself continues after that.
     /// [default: 1m longer than the guest may take]
     #[arg(long, value_name = "TIME", value_parser = values::duration, conflicts_with = "no_wait")]
     wait: Option<Duration>,

@@ -10,7 +10,8 @@ use crate::failure::Failure;
 #[derive(Debug, Clone, Default, PartialEq, Args)]
 pub(super) struct Cards {
     /// Connect the VM to the network of all guests (private), or to a NAT of its own (user). Default: private. The name
-    /// of a LAN adds a card in it. May be repeated; the VM leaves the LANs that are not named.
+    /// of a LAN adds a network card in that LAN. May be repeated; the VM is disconnected from the LANs that are not
+    /// named.
     #[arg(long = "net", value_name = "NETWORK")]
     networks: Vec<Network>,
     /// Give the card in the first LAN a static address, as in 192.168.1.50/24, or `dhcp`. Default: dhcp.
@@ -19,7 +20,7 @@ pub(super) struct Cards {
     /// Set the default gateway for --ip. Without one, the guest reaches the outside through its host.
     #[arg(long, value_name = "ADDRESS")]
     gateway: Option<Ipv4Addr>,
-    /// Set the hardware address of the card in the first LAN, or of the only card. Default: a random one.
+    /// Set the MAC address of the card in the first LAN, or of the only card. Default: a random one.
     #[arg(long, value_name = "MAC")]
     mac: Option<MacAddress>,
     /// Set the model of the network cards: virtio, or e1000e for a guest without that driver. Default: virtio.

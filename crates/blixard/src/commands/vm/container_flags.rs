@@ -18,7 +18,7 @@ pub(super) type Variables = BTreeMap<String, String>;
 
 #[derive(Debug, Default, PartialEq, Args)]
 pub(super) struct ContainerFlags {
-    /// Set a variable of the workload. Without a value, it gets the one that it has here. May be repeated.
+    /// Set an environment variable in the container. Without a value, use the value from your shell. May be repeated.
     #[arg(short, long, value_name = "NAME[=VALUE]")]
     env: Vec<String>,
     /// Set the variables in this file, which has a NAME=VALUE in each line. May be repeated.
@@ -30,7 +30,7 @@ pub(super) struct ContainerFlags {
     /// Start the workload in this folder.
     #[arg(long, value_name = "DIR")]
     workdir: Option<String>,
-    /// Run the workload as the user with this number, as in 1000 or 1000:1000.
+    /// Run the workload with this user id, as in 1000 or 1000:1000.
     #[arg(long, value_name = "USER")]
     user: Option<String>,
 }

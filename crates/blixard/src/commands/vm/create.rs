@@ -54,7 +54,7 @@ pub(in crate::commands) struct Create {
 /// Operating system whose needs a new VM meets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum System {
-    /// UEFI with Secure Boot, a TPM, SATA, e1000e, local time, 2 processors, 4G of memory, and for --cdrom a disk of 64G.
+    /// UEFI with Secure Boot, a TPM, SATA, e1000e, local time, 2 CPUs, 4G of memory, and for --cdrom a disk of 64G.
     Windows,
 }
 
@@ -63,9 +63,9 @@ enum System {
 #[command(group(ArgGroup::new("sized").args(["disk", "os"]).multiple(true)))]
 pub(super) struct Settings {
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(NEW_VCPUS_MAX)))]
-    #[arg(help = format!("Set the number of virtual processors: 1 to {NEW_VCPUS_MAX}. Default: 1"))]
+    #[arg(help = format!("Set the number of virtual CPUs: 1 to {NEW_VCPUS_MAX}. Default: 1"))]
     vcpus: Option<u32>,
-    /// Choose the hardware that this operating system needs. Other flags override single properties.
+    /// Choose the hardware that this operating system needs. Other flags override individual settings.
     #[arg(long, value_name = "SYSTEM", value_enum)]
     os: Option<System>,
     /// Set the memory size, as in 256M or 4G. Default: the size that `blixard image search` lists for the image, else
@@ -77,14 +77,14 @@ pub(super) struct Settings {
     #[arg(long, value_name = "SIZE", value_parser = values::mebibytes)]
     disk: Option<u64>,
     /// Publish a port of the guest on its host: [ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp]. With @HOST, @KEY=VALUE
-    /// or @all after it, these hosts listen instead. May be repeated.
+    /// or @all at the end, those hosts listen instead. May be repeated.
     #[arg(long = "publish", value_name = "PORTS", value_parser = hosts::parse_publication)]
     publish: Vec<Publication>,
-    /// Set when a guest that ends by itself is restarted: always, never, on-failure or on-failure:LIMIT. Default:
+    /// Set when to restart a guest that shuts down or crashes: always, never, on-failure or on-failure:LIMIT. Default:
     /// on-failure, and never for a container that `blixard run` follows.
     #[arg(long, value_name = "POLICY", value_parser = values::restart_policy)]
     pub(super) restart: Option<RestartPolicy>,
-    /// Boot before the whole image is on the host. The guest reads the rest as it arrives. Default for large images.
+    /// Boot before the whole image is on the host. The rest is fetched while the guest runs. Default for large images.
     #[arg(long, conflicts_with = "no_lazy")]
     lazy: bool,
     /// Boot only when the whole image is on the host.

@@ -8,7 +8,7 @@ use crate::support::values;
 
 #[derive(Debug, Default, PartialEq, Args)]
 pub(super) struct HardwareFlags {
-    /// Connect the disk and the volumes by this bus: virtio, scsi, sata or nvme. The last two need no virtio driver.
+    /// Attach the disk and the volumes to this bus: virtio, scsi, sata or nvme. The last two need no virtio driver.
     /// Default: virtio.
     #[arg(long, value_name = "BUS")]
     disk_bus: Option<DiskBus>,
@@ -49,17 +49,18 @@ pub(super) struct HardwareFlags {
     #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     nested: Option<bool>,
-    /// Give the VM a watchdog, until --watchdog=off. A guest that starts it and then hangs fails, and --restart applies.
+    /// Give the VM a watchdog, until --watchdog=off. If the guest enables the watchdog and then hangs, the VM counts as
+    /// failed, and --restart applies.
     #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     watchdog: Option<bool>,
-    /// Give the VM this device of its host, which `blixard device add` has named. May be repeated.
+    /// Pass this USB or PCI device through to the VM. `blixard device add` names devices. May be repeated.
     #[arg(long = "device", value_name = "DEVICE")]
     devices: Vec<DeviceName>,
-    /// Limit the data that the guest reads and writes in a second, as in 100M.
+    /// Limit the guest's disk throughput, in bytes per second, as in 100M.
     #[arg(long, value_name = "SIZE", value_parser = values::mebibytes)]
     disk_bandwidth: Option<u64>,
-    /// Limit the reads and writes of the guest in a second.
+    /// Limit the guest's disk operations per second (IOPS).
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     disk_iops: Option<u32>,
 }

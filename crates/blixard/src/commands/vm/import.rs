@@ -32,10 +32,11 @@ pub(in crate::commands) struct Import {
     /// Set the name of the VM. Default: the one in the file.
     #[arg(long, value_name = "NAME")]
     name: Option<VmName>,
-    /// Read the disks from this folder. Default: the folder of the file. No file outside of it is opened.
+    /// Read the disks from this folder. Default: the folder of the file. No file outside that folder is opened.
     #[arg(long = "disks", value_name = "FOLDER")]
     folder: Option<PathBuf>,
-    /// Boot from the disk with this file name. Default: the one that the description names, else the first with an
+    /// Boot from the disk with this file name. Default: the boot disk that the imported file names, else the first disk
+    /// with an
     /// operating system.
     #[arg(long, value_name = "FILE_NAME")]
     boot_disk: Option<String>,

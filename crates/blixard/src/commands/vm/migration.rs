@@ -30,19 +30,19 @@ const BOOT_LIMIT: Limit = Limit {
 pub(in crate::commands) struct MigrateArgs {
     #[command(flatten)]
     vm: Named,
-    /// Move it to this host. Default: the best one, first among those with a replica.
+    /// Migrate the VM to this host. Default: the best host, preferring hosts with a replica.
     #[arg(long, value_name = "HOST", value_parser = hosts::parse)]
     to: Option<NodeId>,
     /// Shut the guest down, and boot it on the new host.
     #[arg(long)]
     cold: bool,
-    /// Check the move and describe it. Change nothing.
+    /// Check the migration and describe it. Change nothing.
     #[arg(long)]
     dry_run: bool,
-    /// Return as soon as the move has begun.
+    /// Return as soon as the migration has begun.
     #[arg(long, conflicts_with = "dry_run")]
     no_wait: bool,
-    /// Cancel the move in progress.
+    /// Cancel the migration in progress.
     #[arg(long, conflicts_with_all = ["to", "cold", "dry_run", "no_wait"])]
     cancel: bool,
     #[command(flatten)]

@@ -16,28 +16,29 @@ pub(in crate::commands) struct PolicyFlags {
     /// Make scheduled backups to this target.
     #[arg(long, value_name = "TARGET")]
     backup: Option<TargetName>,
-    /// Make them hourly, daily, weekly, monthly, on a day such as sun, or at an interval such as 6h. A time and its zone
+    /// Set the backup schedule: hourly, daily, weekly, monthly, on a day such as sun, or at an interval such as 6h. A
+    /// time and its zone
     /// may follow, as in "daily@02:30 Europe/Berlin". Default: daily, in UTC.
     #[arg(long, value_name = "SCHEDULE")]
     every: Option<Schedule>,
-    /// Keep the newest of this many hours (h), days (d), weeks (w), months (mo) and years (y); without a unit, the last
-    /// ones; or all. Default: 7d,4w,6mo.
+    /// Set the retention: keep one backup for each of this many hours (h), days (d), weeks (w), months (mo) and years
+    /// (y). A number without a unit keeps that many of the last backups, and `all` keeps all. Default: 7d,4w,6mo.
     #[arg(long, value_name = "COUNTS")]
     keep: Option<Retention>,
-    /// Read all these backups and check their hashes on this schedule, or never. Default: never.
+    /// Verify the checksums of all the VM's backups on this schedule, or never. Default: never.
     #[arg(long, value_name = "SCHEDULE", value_parser = schedule_or_never)]
     verify_every: Option<Verifications>,
     /// Make snapshots on a schedule, and keep some of them, as in hourly:24 or hourly:24h,7d.
     #[arg(long, value_name = "SCHEDULE:COUNTS")]
     snapshots: Option<SnapshotPolicy>,
-    /// Keep this many copies of the disk and the volumes on other hosts, for `blixard vm failover`.
+    /// Keep this many replicas of the disk and the volumes on other hosts, for `blixard vm failover`.
     #[arg(long, value_name = "N", value_parser = values::replicas)]
     replicas: Option<u8>,
-    /// Keep these copies at most this old, from 1s to 24h. Default: 30s.
+    /// Set the RPO: how far a replica may fall behind, from 1s to 24h. Default: 30s.
     #[arg(long, value_name = "TIME")]
     rpo: Option<Rpo>,
-    /// Restart the VM from a replica when its host is lost, until --ha=off. Its guest pauses while its host cannot reach
-    /// a majority.
+    /// Restart the VM from a replica when its host is lost, until --ha=off. The guest pauses while its host cannot
+    /// reach a majority of the voters.
     #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     ha: Option<bool>,

@@ -76,7 +76,7 @@ impl ReleasedProperties {
 /// Flags of all other properties. A flag that may be repeated replaces the whole list.
 #[derive(Debug, Default, PartialEq, Args)]
 pub(super) struct Properties {
-    /// Pin the VM to this host. It then neither moves nor fails over.
+    /// Pin the VM to this host. A pinned VM neither migrates nor fails over.
     #[arg(long = "host", alias = "node", value_name = "HOST", value_parser = hosts::parse)]
     node: Option<NodeId>,
     /// Place the VM only on hosts with this label. May be repeated.
@@ -99,14 +99,15 @@ pub(super) struct Properties {
     // A private key begins with hyphens, and the error about an unknown flag would print it.
     #[arg(long = "ssh-key", value_name = "FILE|KEY", allow_hyphen_values = true)]
     ssh_keys: Vec<String>,
-    /// Write a file in the guest at its first boot, by cloud-init. Its content is the current value of a document's
-    /// key. May be repeated.
+    /// Have cloud-init write a file in the guest at its first boot. The content is the current value of a key in a
+    /// document (see `blixard doc`). May be repeated.
     #[arg(long = "config-file", value_name = "PATH=doc:DOCUMENT/KEY")]
     config_files: Vec<ConfigSource>,
     /// Do not prepare the guest for `blixard vm ssh`: add no login for root, and install no guest agent.
     #[arg(long)]
     no_login: bool,
-    /// With --cloud-init=off, give the guest no seed disk, so that cloud-init leaves it as it is. It implies --no-login.
+    /// With --cloud-init=off, give the guest no seed disk, so that cloud-init does not change the guest. This implies
+    /// --no-login.
     #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     cloud_init: Option<bool>,
@@ -117,23 +118,24 @@ pub(super) struct Properties {
     protect: Option<bool>,
     #[command(flatten)]
     policy_settings: PolicyFlags,
-    /// Take this setting from no policy: ha, replicas, rpo, backup or snapshots. May be repeated.
+    /// Ignore policies for this setting: ha, replicas, rpo, backup or snapshots. May be repeated.
     #[arg(long = "ignore-policy", value_name = "SETTING", value_delimiter = ',')]
     ignored: Vec<PolicySetting>,
-    /// Attach this volume. With :/FOLDER after it, a container has it at that folder. May be repeated.
+    /// Attach this volume. For a container, add :/FOLDER to mount the volume there. May be repeated.
     #[arg(long = "volume", value_name = "VOLUME")]
     volumes: Vec<VolumeArgument>,
     /// Keep the VM's disk in this pool. An existing disk moves there, also while the guest runs. Default: default.
     #[arg(long, value_name = "POOL")]
     pool: Option<blixard_core::PoolName>,
-    /// Set the order of such restarts, from -128 to 127. Higher ones come first. Default: 0.
+    /// Set the priority in an HA failover, from -128 to 127. VMs with a higher priority restart first. Default: 0.
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     priority: Option<i8>,
-    /// Let such a restart lose at most this time of writes, from 1s to 24h. Default: 5m.
+    /// Set the maximum data loss of an HA failover: how old the replica may be, from 1s to 24h. Default: 5m.
     #[arg(long, value_name = "TIME")]
     max_loss: Option<Rpo>,
-    /// Give the guest this model of CPU: host, cluster for the best one that all hosts have, or a model of QEMU such as EPYC-Rome.
-    /// With host, the default, it moves live only between equal processors.
+    /// Give the guest this model of CPU: host, cluster for the best model that all hosts support, or a model of QEMU
+    /// such as EPYC-Rome.
+    /// With host, the default, live migration works only between hosts with the same CPU model.
     #[arg(long, value_name = "MODEL", value_parser = cpu_model)]
     cpu: Option<blixard_core::CpuModel>,
     /// Select what the guest does when its host shuts down: shutdown, or suspend to keep its memory. Default: shutdown.
@@ -148,7 +150,7 @@ pub(super) struct Properties {
     #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
     isolate: Option<bool>,
-    /// Add a rule that lets a VM, or those with a label, connect to this isolated one: web:5432, tier=app:53/udp, or web
+    /// Let another VM, or all VMs with a label, connect to this isolated VM: web:5432, tier=app:53/udp, or web
     /// for all ports. May be repeated.
     #[arg(long, value_name = "RULE")]
     allow: Vec<Allow>,

@@ -33,11 +33,11 @@ pub(in crate::commands) struct Arguments {
     /// Recover all VMs of this host.
     #[arg(long, value_name = "HOST", value_parser = hosts::parse, conflicts_with = "names")]
     host: Option<NodeId>,
-    /// Continue from this copy: its number in the list, its kind, its host or target, a snapshot, or the id of a backup.
-    /// Default: the copy that loses least.
+    /// Recover from this copy. Give its number in the list, its kind, its host or backup target, the name of a
+    /// snapshot, or the id of a backup. Default: the copy that loses the least data.
     #[arg(long, value_name = "COPY")]
     from: Option<String>,
-    /// Give the lost disk up, and continue with the bare image. The backups of the lost disk stay.
+    /// Give up the lost disk, and start over from the VM's image. The backups of the lost disk are kept.
     #[arg(long, conflicts_with = "from")]
     empty: bool,
     /// Leave the VM stopped.

@@ -33,7 +33,7 @@ pub(in crate::commands) struct Run {
     /// Return when the VM runs, without a shell and without following a container.
     #[arg(short, long)]
     detach: bool,
-    /// Delete the VM of a container when its workload has ended, without the trash. Its volumes stay.
+    /// Delete the VM of a container when its workload has ended, bypassing the trash. Its volumes are kept.
     #[arg(long = "rm", conflicts_with = "detach")]
     is_removed: bool,
     #[command(flatten)]

@@ -39,7 +39,7 @@ pub(in crate::commands) enum Verb {
         #[command(flatten)]
         output: Output,
     },
-    /// Replace the disk and the volumes of a VM by a snapshot. All its snapshots stay.
+    /// Roll the disk and the volumes of a VM back to a snapshot. All snapshots are kept.
     #[command(after_help = "Examples:
   blixard vm snapshot restore db before-upgrade               for a stopped VM
   blixard vm snapshot restore db before-upgrade --restart     for a running one")]
@@ -52,7 +52,7 @@ pub(in crate::commands) enum Verb {
         #[command(flatten)]
         confirmation: Confirmation,
     },
-    /// Delete snapshots, and free the space that no other one needs.
+    /// Delete snapshots, and free the space that no other snapshot needs.
     #[command(after_help = "Examples:
   blixard vm snapshot delete db before-upgrade")]
     Delete {

@@ -36,7 +36,7 @@ pub(crate) struct CopyArgs {
     /// The sources, then the target. A path in a VM is [USER@]NAME:PATH.
     #[arg(value_name = "PATH", required = true, num_args = 2..)]
     paths: Vec<OsString>,
-    /// Copy a source that is a link as a link, like the links inside folders. Default: copy what it points to.
+    /// If a source is a symbolic link, copy the link itself, as inside folders. Default: copy what the link points to.
     #[arg(
         short = 'P',
         long,
