@@ -133,15 +133,15 @@ pub struct FaultParts {
 pub fn next_step_for(code: ErrorCode) -> Option<&'static str> {
     Some(match code {
         ErrorCode::NeedsUpgrade => {
-            "a node runs an older release: `blixard cluster upgrade` shows how to upgrade it"
+            "a host runs an older release: `blixard cluster upgrade` shows how to upgrade it"
         }
         ErrorCode::VmNotFound => "`blixard vm list` shows the VMs",
         ErrorCode::ImageNotFound => "`blixard image list` shows the images",
         ErrorCode::NameTaken => "choose another name",
         ErrorCode::LimitReached => "delete those that are no longer needed",
-        ErrorCode::DoesNotFit => "`blixard vm explain NAME` shows what each node lacks",
+        ErrorCode::DoesNotFit => "`blixard vm explain NAME` shows what each host lacks",
         ErrorCode::NodeHasVms => {
-            "`blixard host drain HOST` or `blixard cluster leave --drain` moves them to other nodes"
+            "`blixard host drain HOST` or `blixard cluster leave --drain` migrates them to other hosts; if the host is dead, run `blixard vm recover --host HOST`"
         }
         ErrorCode::Unavailable => "`blixard host list` shows which hosts answer",
         ErrorCode::NoLeader => {

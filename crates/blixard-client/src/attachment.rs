@@ -148,7 +148,7 @@ pub async fn attach(
     let id = requested.await?.id;
 
     let next_step =
-        format!("its node keeps trying, until `blixard backup detach {id} --from {vm}`");
+        format!("its host keeps trying, until `blixard backup detach {id} --from {vm}`");
     let views = wait_for_attachments(
         async || {
             cluster

@@ -36,7 +36,7 @@ pub async fn wait_for_bridge(
 }
 
 async fn report_unusable(cluster: &ClusterClient, lan: &LanName) -> anyhow::Result<()> {
-    let warning = format!("warning: no node can use network {lan} yet, so its VMs will wait");
+    let warning = format!("warning: no host can use network {lan} yet, so its VMs will wait");
     cluster.report(Progress::Note(&warning));
 
     let client = &cluster.client;

@@ -205,13 +205,13 @@ impl VmWait {
             End::Blocked(reason) => {
                 let message = format!("VM {name} does not run: {reason}");
                 let next_step = format!(
-                    "the vm waits: see `blixard vm explain {name}`, and change it with `blixard vm set`, or delete it"
+                    "the VM is waiting: see `blixard vm explain {name}`, and change it with `blixard vm set`, or delete it"
                 );
                 Failure::new(FailureKind::WaitFailed, message).next_step(next_step)
             }
             End::TimedOut => match &last {
                 Some(view) => self.timeout(&describe(view)),
-                None => self.timeout("no node has reported its state"),
+                None => self.timeout("no host has reported its state"),
             },
         };
         Err(failure.into())

@@ -29,7 +29,7 @@ pub(crate) const EXIT_CODES: &[(Exit, &str)] = &[
     ),
     (
         Exit::Unreachable,
-        "no node is reachable, or the only node that can answer is not",
+        "no host is reachable, or the only host that can answer is unreachable",
     ),
     (
         Exit::Refused,
@@ -54,7 +54,7 @@ pub(crate) const EXIT_CODES: &[(Exit, &str)] = &[
     ),
     (
         Exit::JoinRefused,
-        "`blixard node`: the cluster refused to let the node join",
+        "`blixard node`: the cluster refused to let the host join",
     ),
     (
         Exit::ForeignData,
@@ -62,7 +62,7 @@ pub(crate) const EXIT_CODES: &[(Exit, &str)] = &[
     ),
     (
         Exit::Removed,
-        "`blixard node`: the node was removed from the cluster",
+        "`blixard node`: the host was removed from the cluster",
     ),
     (
         Exit::Damaged,
@@ -283,20 +283,20 @@ fn plain_next_step(error: &anyhow::Error) -> Option<String> {
         if let Some(error) = cause.downcast_ref::<ClientError>() {
             return match error {
                 ClientError::Unreachable(_) => Some(
-                    "check that the node runs, and that its UDP port is reachable from this host"
+                    "check that `blixard node` runs there, and that its UDP port is reachable from this host"
                         .to_owned(),
                 ),
                 ClientError::Lost(_) => {
                     Some("check whether the request took effect before you retry it".to_owned())
                 }
                 ClientError::Unreadable(_) => {
-                    Some("use the same version of Blixard as the node".to_owned())
+                    Some("use the same version of Blixard as the host".to_owned())
                 }
                 ClientError::Ambiguous(_) => {
-                    Some("name the node with --addr HOST:PORT, or run this on its host".to_owned())
+                    Some("name the host with --addr HOST:PORT, or run this command on that host".to_owned())
                 }
                 ClientError::Refused(..) if has_key_variable() => Some(format!(
-                    "the key in {KEY_VARIABLE} has expired or was revoked: ask an admin for a new one of `blixard client create`"
+                    "the key in {KEY_VARIABLE} has expired or was revoked: ask an admin for a new API key from `blixard client create`"
                 )),
                 ClientError::Refused(_, key)
                     if UserState::locate().is_ok_and(|user| user.has_signed_in()) =>
@@ -313,7 +313,7 @@ fn plain_next_step(error: &anyhow::Error) -> Option<String> {
                     );
                     Some(format!(
                         "ask an admin to run `blixard client grant {key} --role admin` for your key in {folder}; or run this as a user \
-                         that the cluster knows, such as the one who started its first node; or set BLIXARD_STATE_DIR to that user's state \
+                         that the cluster knows, such as the one who started its first host; or set BLIXARD_STATE_DIR to that user's state \
                          folder; or, if the cluster has single sign-on, run `blixard login`"
                     ))
                 }
@@ -448,7 +448,7 @@ mod tests {
         let refused = ClientError::Refused("unknown key".into(), EndpointId([1; 32]));
         let step = plain_next_step(&refused.into()).unwrap_or_default();
         assert!(
-            step.contains("state folder") && step.contains("first node"),
+            step.contains("state folder") && step.contains("first host"),
             "{step}"
         );
     }

@@ -91,7 +91,7 @@ step "after the loss of its node, it starts from its replica"
 blixard vm set db --replicas 1
 put last
 blixard vm stop db
-eventually prints 'node 2: whole, has all data' vm status db
+eventually prints 'node 2: in sync, has all data' vm status db
 on_host 'kill -KILL $(cat /tmp/node3.pid)'
 eventually prints '^3 .* unreachable' cluster status
 blixard vm failover db --yes

@@ -86,7 +86,7 @@ blixard vm snapshot delete db meanwhile
 step "the node or QEMU is killed at 30 moments of snapshots, deletions and restores, and a replica follows"
 start_node --id 2 --bind 127.0.0.1:7002 --data-dir replica --peers 127.0.0.1:7001
 blixard vm set db --replicas 1 --rpo 1s
-replica_has_all() { blixard vm status db | grep -q '^replica  .*whole, has all data'; }
+replica_has_all() { blixard vm status db | grep -q '^replica  .*in sync, has all data'; }
 replica_has_no_snapshot() { [ -z "$(find "replica/vms/replicas/$id" -path '*/snapshots/*' -type f)" ]; }
 has_no_scratch_files() { [ -d "/proc/$pid" ] && [ -z "$(find "/proc/$pid/fd" -lname '*scratch*')" ]; }
 await_no_scratch_files() { for _ in $(seq 100); do has_no_scratch_files && return; sleep 0.2; done; exit 1; }

@@ -145,7 +145,7 @@ has_variables efi 2 528
 step "its replica goes to the only host that can run it, which starts it after a failover"
 blixard vm stop efi --force
 blixard vm set efi --replicas 1
-soon prints 'node 1: whole, has all data' vm status efi
+soon prints 'node 1: in sync, has all data' vm status efi
 blixard vm failover efi --yes
 blixard vm start efi
 soon prints counted:xxx: vm logs efi

@@ -9,7 +9,7 @@ has_health() { [ "$(shown health)" = "$1" ]; }
 is_on_another_host() { [ "$(blixard vm show db -o json | field node)" != "$1" ] && is_running; }
 # A running database always has some new writes, so this uses the age of the replica. Both times have whole seconds.
 is_replicated_since() {
-    age=$(blixard vm show db | sed -n 's/^replica .*whole, \([0-9]*\)s old.*/\1/p')
+    age=$(blixard vm show db | sed -n 's/^replica .*in sync, \([0-9]*\)s old.*/\1/p')
     [ -n "$age" ] && [ $(($(date +%s) - age)) -gt $(($1 + 2)) ]
 }
 # Runs a statement in a new container, which reaches db by its name.

@@ -59,7 +59,7 @@ variable=/sys/firmware/efi/efivars/Note-12345678-1234-1234-1234-123456789abc
 in_guest debian "printf '\\007\\000\\000\\000kept' >$variable"
 blixard vm set debian --replicas 1
 blixard vm stop debian --timeout 2m
-is_copied() { blixard vm status debian | grep -q 'whole, has all data'; }
+is_copied() { blixard vm status debian | grep -q 'in sync, has all data'; }
 eventually is_copied
 blixard vm failover debian --yes
 blixard vm start debian

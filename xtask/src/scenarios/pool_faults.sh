@@ -18,7 +18,7 @@ has_texts() { [ "$(read_text 4) $(read_text 5)" = 'before during' ]; }
 node_figure() { awk -v name="$1:" '$1 == name { print $2 }' "/proc/$(cat node2.pid)/status"; }
 node_ticks() { awk '{ print $14 + $15 }' "/proc/$(cat node2.pid)/stat"; }
 at_most() { [ "$2" -le "$3" ] || { echo "$1: $2, which is above $3" >&2; exit 1; }; }
-is_copied() { status_has 'whole, \(.* lacks 0 B\|has all data\)'; }
+is_copied() { status_has 'in sync, \(.* lacks 0 B\|has all data\)'; }
 
 # Uses each kind of work on disks once.
 db_works() {

@@ -120,13 +120,13 @@ blixard vm set db --replicas 1 --unset node
 step "a replica has one instant of both disks after a power loss, and the confirmed one"
 journal='/data/vms/replicas/journals/*'
 for moment in partial ready ready applying applied confirmed; do
-    soon status_has 'node 3: whole, has all data'
+    soon status_has 'node 3: in sync, has all data'
     # A complete journal counts before it is applied. The cut must not take it for that of the next point.
     same "$(on_host "while [ -e $journal.ready ]; do $pause; done; echo applied")" applied
     choose_target
     blixard vm snapshot restore db $target --yes >/dev/null
     case $moment in
-    confirmed) soon status_has 'node 3: whole, has all data' && cut_power_after true ;;
+    confirmed) soon status_has 'node 3: in sync, has all data' && cut_power_after true ;;
     applying) cut_power_after "$(until_exists "$journal.ready"); until pidof qemu-system-x86_64; do usleep 50000; done >/dev/null; sleep 1" ;;
     applied) cut_power_after "$(until_exists "$journal.ready"); while [ -e $journal.ready ]; do $pause; done" ;;
     *) cut_power_after "$(until_exists "$journal.$moment")" ;;
@@ -135,16 +135,16 @@ for moment in partial ready ready applying applied confirmed; do
     # Without its source, the replica has only what was on its disk.
     kill_node 2
     power_on
-    soon status_has 'node 3: whole'
+    soon status_has 'node 3: in sync'
     fail_over_to 3
     check_content
     start 2
-    soon status_has 'node 2: whole, has all data'
+    soon status_has 'node 2: in sync, has all data'
     fail_over_to 2
 done
 
 step "a failover outlasts a power loss"
-soon status_has 'node 3: whole, has all data'
+soon status_has 'node 3: in sync, has all data'
 fail_over_to 3
 cut_power_after true
 power_on

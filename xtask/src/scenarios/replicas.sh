@@ -1,7 +1,7 @@
 # Tests a replica under faults. Node 1 has no room for it, and db begins on node 2, so its replica is on node 3.
 : || { . prelude.sh; . disks.sh; . nodes.sh; } # Never runs: see .shellcheckrc.
 
-lacks_nothing() { status_has 'whole, \(.* lacks 0 B\|has all data\)'; }
+lacks_nothing() { status_has 'in sync, \(.* lacks 0 B\|has all data\)'; }
 replica_is() { qemu-img compare -q -U -F raw "node$1/vms/replicas/$id/disk.qcow2" "$2"; }
 is_copied() { soon lacks_nothing && replica_is "${1:-3}" model; }
 sent_mib() { awk '$1 == "lo:" { print int($10 / 1048576) }' /proc/net/dev; }
@@ -147,7 +147,7 @@ for host in 3 2 3; do
     same "$((first - second >= 0 && first - second <= 1 && second > start_count))" 1
     before=$(sent_mib) epoch=$(blixard vm status db -o json | field epoch)
     start "$host"
-    soon status_has "node $host: whole"
+    soon status_has "node $host: in sync"
     soon sh -c "'$PROGRAM' vm snapshot list db | grep -q before-failover-$((epoch - 1))"
     echo "sent $(($(sent_mib) - before)) MiB for the replica and the snapshot"
     [ $(($(sent_mib) - before)) -le 10 ]

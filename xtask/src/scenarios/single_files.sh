@@ -72,7 +72,7 @@ blixard vm migrate db --to "$second"
 has_mib 1
 has_mib 20
 soon sh -c "ls node$first/vms/replicas/$id/snapshots/points/vm/*.json"
-soon status_has whole
+soon status_has 'in sync'
 
 pid=$(qemu_pid)
 kill_node "$second"

@@ -191,11 +191,11 @@ suspend_and_fail_over() {
 
     step "a replica takes over, with the snapshot"
     run blixard vm set web --replicas 1
-    eventually prints 'node 2: whole' vm status web
+    eventually prints 'node 2: in sync' vm status web
     in_guest 'echo last >/dev/vda; sync'
     run blixard vm stop web --force
     run blixard vm set web --vcpus 1 --memory 256M
-    eventually prints 'node 2: whole, has all data' vm status web
+    eventually prints 'node 2: in sync, has all data' vm status web
     run blixard vm failover web --yes
     run blixard vm start web
     in_guest 'head -n 1 /dev/vda'

@@ -132,7 +132,7 @@ impl Importer {
             return Err(FailureOnNode { code, message }.into());
         }
         self.downloader.note(&format!(
-            "note: this host downloads the image, because the node could not: {message}"
+            "note: this host downloads the image, because the cluster could not: {message}"
         ));
         Ok(false)
     }

@@ -235,7 +235,7 @@ impl Importer {
     ) -> anyhow::Result<ImageView> {
         let _step = Step::begin(
             &self.downloader,
-            &format!("the node is checking image {name}"),
+            &format!("the host is checking image {name}"),
         );
         let name = name.clone();
         let request = AddImage { name, source };

@@ -91,7 +91,7 @@ impl Importer {
         for name in &imported.volumes {
             let _step = Step::begin(
                 &self.downloader,
-                &format!("the node is filling volume {name}"),
+                &format!("the host is filling volume {name}"),
             );
             let begun = Instant::now();
             while self.client.volume(name).await?.state == VolumeState::Attaching {

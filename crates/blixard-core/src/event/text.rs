@@ -16,7 +16,7 @@ impl EventKind {
     pub fn text(&self) -> Text {
         match self {
             Self::Founded { node } => text!("{node} founded the cluster", node),
-            Self::NodeJoined { node } => text!("{node} was let in", node),
+            Self::NodeJoined { node } => text!("{node} joined the cluster", node),
             Self::NodeRemoved { node, force: false } => {
                 text!("{node} left, or was removed", node)
             }
@@ -50,10 +50,10 @@ impl EventKind {
             Self::ImageWanted { image, node } => text!("{node} is to fetch image {image}", node),
             Self::ImageFetched { image, node } => text!("{node} has all of image {image}", node),
             Self::ImageDropped { image, node } => {
-                text!("{node} has image {image} no more", node)
+                text!("{node} no longer has image {image}", node)
             }
             Self::ImageRemoved { image } => text!("image {image} is gone from the catalog"),
-            Self::VmCreated { vm } => text!("vm {vm} was created"),
+            Self::VmCreated { vm } => text!("VM {vm} was created"),
             Self::VmOrdered { vm, order } => {
                 let order = match order {
                     VmRequest::Start => "start",
@@ -61,26 +61,27 @@ impl EventKind {
                     VmRequest::Restart => "restart",
                     VmRequest::Delete => "be deleted",
                 };
-                text!("vm {vm} is to {order}")
+                text!("VM {vm} was asked to {order}")
             }
-            Self::VmPlaced { vm, node } => text!("vm {vm} was given to {node}", node),
+            Self::VmPlaced { vm, node } => text!("VM {vm} was placed on {node}", node),
             Self::VmStarted {
                 vm,
                 node,
                 restarts: 0,
-            } => text!("vm {vm} runs on {node}", node),
+            } => text!("VM {vm} runs on {node}", node),
             Self::VmStarted { vm, node, restarts } => {
                 text!(
-                    "vm {vm} runs again on {node}: restart {restarts} of this run",
+                    "VM {vm} runs again on {node}: restart {restarts} of this run",
                     node
                 )
             }
             Self::VmStopped { vm, node, reason } if reason.is_empty() => {
-                text!("vm {vm} is off on {node}", node)
+                text!("VM {vm} is off on {node}", node)
             }
             Self::VmStopped { vm, node, reason } => {
-                text!("vm {vm} has stopped on {node}: {reason}", node)
+                text!("VM {vm} has stopped on {node}: {reason}", node)
             }
+            // Notifications store this sentence and that of `VmLost` in the state, so neither can change.
             Self::VmFailed {
                 vm,
                 node,
@@ -95,10 +96,10 @@ impl EventKind {
                 text!("vm {vm} has failed on {node}: {reason}{next}", node)
             }
             Self::VmAdopted { vm, node } => {
-                text!("vm {vm} ran on while {node} was restarted", node)
+                text!("VM {vm} kept running while {node} was restarted", node)
             }
             Self::VmLost { vm, node } => text!("vm {vm} lost its disk with {node}", node),
-            Self::VmDeleted { vm } => text!("vm {vm} and its files are gone"),
+            Self::VmDeleted { vm } => text!("VM {vm} and its files are gone"),
             Self::ImageFailing {
                 image,
                 node,
@@ -129,16 +130,16 @@ impl EventKind {
                 let path = if *is_direct {
                     "directly"
                 } else {
-                    "through a relay or other nodes alone"
+                    "through a relay or other hosts only"
                 };
                 text!("{both} reach each other {path}", both)
             }
             Self::LevelRaised { level } => {
                 let release = level.first_release();
-                text!("the feature level rose to {level}: nodes need Blixard {release} or newer")
+                text!("the feature level rose to {level}: hosts need Blixard {release} or newer")
             }
-            Self::VmChanged { vm, properties } => text!("vm {vm} was changed: {properties}"),
-            Self::VmRenamed { vm, from } => text!("vm {from} was renamed to {vm}"),
+            Self::VmChanged { vm, properties } => text!("VM {vm} was changed: {properties}"),
+            Self::VmRenamed { vm, from } => text!("VM {from} was renamed to {vm}"),
             Self::RecipientAdded { name } => text!("recipient {name} gets notifications"),
             Self::RecipientRemoved { name } => {
                 text!("recipient {name} no longer gets notifications")
@@ -154,14 +155,14 @@ impl EventKind {
                 task,
                 failure: None,
                 ..
-            } => text!("vm {vm}: the {task} is complete"),
+            } => text!("VM {vm}: the {task} is complete"),
             Self::JobEnded {
                 vm,
                 task,
                 failure: Some(reason),
                 ..
             } => {
-                text!("vm {vm}: the {task} has failed: {reason}")
+                text!("VM {vm}: the {task} has failed: {reason}")
             }
             Self::BackupsPruned {
                 vm,
@@ -172,7 +173,7 @@ impl EventKind {
             } => {
                 let noun = if *deleted == 1 { "backup" } else { "backups" };
                 let pruned =
-                    format!("vm {vm}: its retention has deleted {deleted} {noun} on {target}");
+                    format!("VM {vm}: its retention has deleted {deleted} {noun} on {target}");
                 match failure {
                     Some(reason) => text!("{pruned}, and has failed: {reason}"),
                     None => pruned.into(),
@@ -201,7 +202,7 @@ fn storage_text(event: &StorageEvent) -> Text {
         StorageEventKind::VolumeChanged => text!("{of} was changed"),
         StorageEventKind::VolumeDeleted => text!("{of} was deleted"),
         StorageEventKind::VolumeMoved => text!("{of} has moved to {node}", node),
-        StorageEventKind::ReplicaWhole => text!("{node} has a whole replica of {of}", node),
+        StorageEventKind::ReplicaWhole => text!("{node} has an in-sync replica of {of}", node),
         StorageEventKind::ReplicaBehind => {
             text!("the replica of {of} on {node} has fallen behind", node)
         }
@@ -289,10 +290,10 @@ fn migration_text(event: &MigrationEvent) -> Text {
     let vm = event.vm.as_ref().map_or("", VmName::as_str);
     match &event.what {
         MigrationEventKind::Began(to, true) => {
-            text!("VM {vm} moves live from {node} to {to}", node, to)
+            text!("VM {vm} migrates live from {node} to {to}", node, to)
         }
         MigrationEventKind::Began(to, false) => {
-            text!("VM {vm} moves from {node} to {to}", node, to)
+            text!("VM {vm} migrates from {node} to {to}", node, to)
         }
         MigrationEventKind::Moved(from, pause_ms) => {
             let pause = match pause_ms {

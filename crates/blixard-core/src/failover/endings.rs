@@ -134,7 +134,7 @@ impl State {
             let names = names_with_only_replica_on(self, node, is_visible);
             if !names.is_empty() {
                 sentences.push(format!(
-                    "Node {node} has the only replica of {}. A new one needs another host, and a whole copy.",
+                    "Node {node} has the only replica of {}. A new replica needs another host, and a full copy.",
                     listed(names.iter())
                 ));
             }

@@ -12,7 +12,7 @@ use crate::vm::Vm;
 use crate::{DiskId, NodeId, State, UnixMs, VmId, pool};
 
 const MAKE_ROOM: &str =
-    "start or add a node, or make room; `blixard cluster what-if` shows the plan";
+    "start or add a host, or make room; `blixard cluster what-if` shows the plan";
 
 /// Reason why a VM would not come back by itself after the loss of its host.
 #[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
@@ -85,14 +85,14 @@ fn fresh_copy(_: VmId, _: NodeId) -> Option<CopyAge> {
 pub(super) fn lacks_for_failover(state: &State, vm: &Vm, voters: usize) -> Option<ProtectionGap> {
     let name = &vm.name;
     if voters < VOTERS_MIN {
-        let advice = "add hosts, or a small one with `blixard node --witness`, and see `blixard cluster voters`";
+        let advice = "add hosts, or a small one with `blixard node --witness` (`witness = true` in blixard.toml), and see `blixard cluster voters`";
         return Some(ProtectionGap::new(
             format!("the cluster has fewer than {VOTERS_MIN} voters"),
             advice,
         ));
     }
     if let Some(node) = state.definition(vm).placement.node {
-        let advice = format!("run `blixard vm set {name} --unset node`");
+        let advice = format!("run `blixard vm set {name} --unset host`");
         return Some(ProtectionGap::new(
             format!("it is pinned to node {node}"),
             advice,
@@ -100,7 +100,7 @@ pub(super) fn lacks_for_failover(state: &State, vm: &Vm, voters: usize) -> Optio
     }
     if vm.placement.is_none() {
         return Some(ProtectionGap::new(
-            "it has no node",
+            "it has no host",
             format!("see `blixard vm explain {name}`"),
         ));
     }
@@ -111,7 +111,7 @@ pub(super) fn lacks_for_failover(state: &State, vm: &Vm, voters: usize) -> Optio
     }
     Some(match replicas.keys().next() {
         Some(node) => ProtectionGap::new(
-            format!("its replica on node {node} is not whole yet"),
+            format!("its replica on node {node} is not in sync yet"),
             format!("wait; `blixard vm show {name}` shows the progress"),
         ),
         None if state.disk_group(DiskId::of_vm(vm.id)).is_none() => {
@@ -119,7 +119,7 @@ pub(super) fn lacks_for_failover(state: &State, vm: &Vm, voters: usize) -> Optio
         }
         None => ProtectionGap::new(
             "it has no replica",
-            "a replica needs another node that answers, has disk space, and can run the VM: see `blixard vm explain`",
+            "wait for the first replica; a replica needs another host that answers, has disk space, and can run the VM: see `blixard vm explain`",
         ),
     })
 }
@@ -145,7 +145,7 @@ fn gap(state: &State, vm: &Vm, planned: Option<PlannedFailover>) -> Option<Prote
         _ => {
             return Some(ProtectionGap::new(
                 "its guard does not enforce the lease yet",
-                "wait a moment; if this lasts, `blixard doctor` on its node says why",
+                "wait a moment; if this lasts, `blixard doctor` on its host says why",
             ));
         }
     };
@@ -153,7 +153,7 @@ fn gap(state: &State, vm: &Vm, planned: Option<PlannedFailover>) -> Option<Prote
         let place = if pool::has_to_leave_pool(state, vm.id) {
             "failed pool"
         } else {
-            "lost node"
+            "lost host"
         };
         let reason = format!("it cannot leave its {place} ({obstacle})");
         return Some(ProtectionGap::new(reason, MAKE_ROOM));
@@ -161,13 +161,13 @@ fn gap(state: &State, vm: &Vm, planned: Option<PlannedFailover>) -> Option<Prote
     if let Some(planned) = planned
         && let Err(refusals) = planned.to
     {
-        let reason = format!("no other node could take it ({refusals})");
+        let reason = format!("no other host could take it ({refusals})");
         return Some(ProtectionGap::new(reason, MAKE_ROOM));
     }
 
     if lost_voters_without_node_of(state, vm) * 2 >= voters {
         return Some(ProtectionGap::new(
-            "the loss of its node would end the majority",
+            "the loss of its host would end the majority",
             "bring back the lost voters",
         ));
     }
@@ -176,7 +176,7 @@ fn gap(state: &State, vm: &Vm, planned: Option<PlannedFailover>) -> Option<Prote
     {
         return Some(ProtectionGap::new(
             format!("nothing fences its host if the kernel hangs ({failure})"),
-            "repair the device, or remove the setting `watchdog` of its node",
+            "repair the device, or remove the setting `watchdog` of its host",
         ));
     }
     gap_of_replicas(state, vm)

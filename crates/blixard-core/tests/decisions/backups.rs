@@ -186,7 +186,7 @@ fn an_operator_cannot_shorten_the_life_of_backups() {
         bench.set(ClientRole::Admin, policy("daily", keep)).unwrap();
         bench.back_up(9);
         assert_eq!(bench.backups.len(), 7);
-        let pruned = "vm db: its retention has deleted 1 backup on nas";
+        let pruned = "VM db: its retention has deleted 1 backup on nas";
         assert_eq!(bench.events("backups pruned"), [pruned; 2]);
 
         for short in [policy("10s", "1"), policy("10s", keep)] {

@@ -85,7 +85,7 @@ fn of_two_concurrent_releases_one_is_rejected() {
         .take(1)
         .map(|event| event.what.to_string())
         .collect();
-    assert_eq!(events, ["node 2 has image image-0 no more"]);
+    assert_eq!(events, ["node 2 no longer has image image-0"]);
 }
 
 #[test]

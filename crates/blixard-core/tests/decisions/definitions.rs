@@ -272,7 +272,7 @@ fn protection_outlasts_a_change_in_the_released_form() {
         .collect();
     assert_eq!(
         events,
-        ["vm web was renamed to shop", "vm web was changed: protect"]
+        ["VM web was renamed to shop", "VM web was changed: protect"]
     );
 
     redefine(&mut state, json!({})).unwrap();

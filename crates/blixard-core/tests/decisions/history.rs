@@ -137,17 +137,17 @@ fn the_events_of_a_vm_cover_its_lifecycle() {
     assert_eq!(
         event_texts(&state, before),
         [
-            "vm web was created",
-            "vm web was given to node 2",
-            "vm web runs on node 2",
+            "VM web was created",
+            "VM web was placed on node 2",
+            "VM web runs on node 2",
             &format!("vm web has failed on node 2: {cut} (it will be tried again)"),
-            "vm web runs again on node 2: restart 1 of this run",
+            "VM web runs again on node 2: restart 1 of this run",
             "node 2 started and has caught up",
-            "vm web ran on while node 2 was restarted",
-            "vm web is to stop",
-            "vm web has stopped on node 2: forced",
-            "vm web is to be deleted",
-            "vm web and its files are gone",
+            "VM web kept running while node 2 was restarted",
+            "VM web was asked to stop",
+            "VM web has stopped on node 2: forced",
+            "VM web was asked to be deleted",
+            "VM web and its files are gone",
         ]
     );
     let created = &state.history.events[before];
@@ -169,8 +169,8 @@ fn changes_of_images_and_nodes_cause_events() {
         [
             "node 1 founded the cluster",
             "join token 0101010101010101 was made",
-            "node 2 was let in",
-            "node 3 was let in",
+            "node 2 joined the cluster",
+            "node 3 joined the cluster",
             "image image-0 was added on node 1",
         ]
     );
@@ -235,7 +235,7 @@ fn changes_of_images_and_nodes_cause_events() {
         [
             "node 2 is to fetch image image-0",
             "node 2 has all of image image-0",
-            "node 2 has image image-0 no more",
+            "node 2 no longer has image image-0",
             "node 3 does not answer the leader",
             "node 3 was removed by force",
             "image image-0 is gone from the catalog",
@@ -386,7 +386,7 @@ fn a_changed_network_path_causes_one_event() {
         [false, true, true, false, false]
     );
     let expected = [
-        "nodes 1 and 2 reach each other through a relay or other nodes alone",
+        "nodes 1 and 2 reach each other through a relay or other hosts only",
         "nodes 1 and 2 reach each other directly",
     ];
     assert_eq!(event_texts(&state, before), expected);

@@ -290,7 +290,7 @@ fn a_snapshot_is_listed_only_while_it_is_complete() {
         .unwrap();
     assert_eq!(
         cluster.0.history.events.back().unwrap().what.to_string(),
-        "vm db: the snapshot a has failed: no space"
+        "VM db: the snapshot a has failed: no space"
     );
 
     cluster.add(2, snapshot("a")).unwrap();

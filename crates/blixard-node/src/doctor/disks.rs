@@ -40,14 +40,14 @@ impl Disks {
             Finding::failure(
                 "disks",
                 format!("work on a volume or replica fails: {reason}"),
-                "remove the cause; the node tries again",
+                "remove the cause; the host tries again",
             )
         });
         let kept = self.kept_in_trash.iter().filter_map(|entry| {
             let id = entry.id;
             let disk = entry.disks.first()?;
             let problem = match entry.reason {
-                TrashReason::Forgotten => "belongs to no VM of this node",
+                TrashReason::Forgotten => "belongs to no VM of this host",
                 _ => "may be the last copy",
             };
             let take = match disk.name {
@@ -71,7 +71,7 @@ impl Disks {
             Finding::warning(
                 "replicas",
                 format!("{name} has fewer replicas than it should"),
-                "a replica needs another node that answers, with disk space and with the labels that the VM requires",
+                "a replica needs another host that answers, with disk space and with the labels that the VM requires",
             )
         });
         let behind = self.behind.iter().map(|(name, node)| {
@@ -92,7 +92,7 @@ impl Disks {
         if !names.is_empty() {
             let advice = "`blixard vm set` makes copies with --replicas or --backup";
             let names = names.join(", ");
-            let says = format!("only this node has the data of {names}; {advice}");
+            let says = format!("only this host has the data of {names}; {advice}");
             single = Some(Finding::ok("backups", says));
         }
         missing

@@ -52,7 +52,7 @@ pub(crate) fn pool_findings(state: &State, me: NodeId) -> Vec<Finding> {
             findings.push(Finding::warning(
                 "pools",
                 format!("{name} cannot change its pool: {failure}"),
-                "remove the cause, and the node tries again; or give it its old pool back",
+                "remove the cause, and the host tries again; or give it its old pool back",
             ));
         }
     }

@@ -78,7 +78,7 @@ impl Group {
         if behind.is_empty() && !self.lag.is_empty() {
             behind.push(Finding::ok(
                 "lag",
-                "the logs of all nodes are almost up to date",
+                "the logs of all hosts are almost up to date",
             ));
         }
         [quorum, elections].into_iter().chain(behind).collect()
@@ -134,7 +134,7 @@ pub(super) fn transfers(stuck: &[Transfer]) -> Vec<Finding> {
     if stuck.is_empty() {
         return vec![Finding::ok(
             "transfers",
-            "no transfer to this node is stuck",
+            "no transfer to this host is stuck",
         )];
     }
     stuck.iter().map(transfer_finding).collect()

@@ -105,11 +105,11 @@ impl Host {
         found.extend(self.limits.as_ref().map(|limits| match limits {
             Ok(()) => Finding::ok(
                 "limits",
-                "VMs that start here get limits for memory and processors",
+                "VMs that start here get limits for memory and CPU",
             ),
             Err((why, advice)) => Finding::warning(
                 "limits",
-                format!("memory and processors of VMs are not limited: {why}"),
+                format!("memory and CPU of VMs are not limited: {why}"),
                 *advice,
             ),
         }));
@@ -118,7 +118,7 @@ impl Host {
         found.extend(self.open_files_max.map(|max| match max {
             0..OPEN_FILES_LOW => Finding::warning(
                 "files",
-                format!("the node may open {max} files, too few for many vms and peers"),
+                format!("the node may open {max} files, too few for many VMs and peers"),
                 "raise the limit: LimitNOFILE= in the systemd unit, or `ulimit -n` in the shell that starts the node",
             ),
             _ => Finding::ok("files", format!("the node may open {max} files")),
@@ -132,7 +132,7 @@ impl Host {
             Err(why) => Finding::failure(
                 "space",
                 format!("the free space of the data directory is unknown: {why}"),
-                "mount its disk, or name another folder with --data-dir",
+                "mount its disk, or name another data directory with --data-dir",
             ),
             Ok((free, size)) => {
                 let says = format!(

@@ -62,7 +62,7 @@ impl Peer {
                 return Finding::failure("peer", format!("{says}; its TCP port answers"), advice);
             }
             let advice = format!(
-                "check that it runs; if it is lost for good, fail its VMs over, and then remove it: `blixard host remove {node}`"
+                "check that it runs; if it is lost for good, run `blixard vm recover --host {node}`, and then `blixard host remove {node}`"
             );
             return if self.votes {
                 Finding::failure("peer", says, advice)
@@ -107,7 +107,7 @@ impl Net {
     fn udp(&self) -> Finding {
         let direct = self.peers.iter().filter(|peer| peer.is_direct()).count();
         let of = format!(
-            "of {} other nodes, {direct} are reached directly",
+            "other hosts reached directly: {direct} of {}",
             self.peers.len()
         );
         let only_tcp = self
@@ -122,7 +122,7 @@ impl Net {
             (0, 1.., _) => Finding::failure(
                 "udp",
                 format!(
-                    "UDP is blocked: {only_tcp} nodes answer at their TCP ports, and none over UDP"
+                    "UDP is blocked: {only_tcp} hosts answer at their TCP ports, and none over UDP"
                 ),
                 advice,
             ),
@@ -138,10 +138,10 @@ impl Net {
             (0, 0, Some(true)) => Finding::ok("udp", format!("UDP to relays works; {of}")),
             (0, 0, None) if self.peers.is_empty() => Finding::ok(
                 "udp",
-                "UDP was not tested: there is no other node and no relay",
+                "UDP was not tested: there is no other host and no relay",
             ),
             (0, 0, None) => {
-                Finding::warning("udp", format!("no node answers over UDP: {of}"), advice)
+                Finding::warning("udp", format!("no host answers over UDP: {of}"), advice)
             }
         }
     }
@@ -161,7 +161,7 @@ impl Net {
             ),
             (_, true) => Finding::warning(
                 "nat",
-                "this host is behind a symmetric NAT: only nodes with a public address are reached directly",
+                "this host is behind a symmetric NAT: only hosts with a public address are reached directly",
                 format!(
                     "turn on UPnP or NAT-PMP in the router, or forward its UDP port {port} to this host"
                 ),
@@ -174,15 +174,15 @@ impl Net {
             ),
             (None, false) if !self.peers.iter().any(Peer::is_direct) => Finding::ok(
                 "nat",
-                "NAT was not tested: no other node is reached directly",
+                "NAT was not tested: no other host is reached directly",
             ),
             (None, false) if own.iter().all(|address| is_private(address.ip())) => Finding::ok(
                 "nat",
-                "other nodes see this host at its own address, which is not public: there is no NAT between them",
+                "other hosts see this host at its own address, which is not public: there is no NAT between them",
             ),
             (None, false) => Finding::ok(
                 "nat",
-                "other nodes see this host at its own address: there is no NAT",
+                "other hosts see this host at its own address: there is no NAT",
             ),
         }
     }
@@ -195,7 +195,7 @@ impl Net {
     fn port_mapping(&self) -> Finding {
         let says = match self.survey.mapping {
             PortMapping::Off => "off: enable_port_mapping is off".to_owned(),
-            PortMapping::Needless => "not needed: the node is behind no router".to_owned(),
+            PortMapping::Needless => "not needed: the host is behind no router".to_owned(),
             PortMapping::Refused => {
                 "none: no router opens a port with PCP, NAT-PMP or UPnP".to_owned()
             }
@@ -205,7 +205,7 @@ impl Net {
                 } else {
                     ", and is behind another NAT itself"
                 };
-                format!("the router has opened {outside} for this node, by {by}{note}")
+                format!("the router has opened {outside} for this host, by {by}{note}")
             }
         };
         Finding::ok("port mapping", says)
@@ -289,7 +289,7 @@ impl Net {
             return Some(Finding::ok(
                 "clock",
                 format!(
-                    "the clocks of {} other nodes agree with this one",
+                    "the clocks of the other hosts agree with this one ({} checked)",
                     known.len()
                 ),
             ));
@@ -318,7 +318,7 @@ impl Net {
             0..CLOCK_MS_REFUSED => Finding::warning("clock", says, advice),
             _ => Finding::failure(
                 "clock",
-                format!("{says}: other nodes refuse documents and tickets because of it"),
+                format!("{says}: other hosts refuse documents and tickets because of it"),
                 advice,
             ),
         })
@@ -570,7 +570,7 @@ mod tests {
             (severity, says.as_str()),
             (
                 Fine,
-                "the router has opened 198.18.0.4:40123 for this node, by NAT-PMP"
+                "the router has opened 198.18.0.4:40123 for this host, by NAT-PMP"
             )
         );
         let (severity, says) = with_port("100.64.0.4:40123");

@@ -17,7 +17,7 @@ pub(crate) struct Protection {
 impl Protection {
     pub(super) fn findings(&self) -> impl Iterator<Item = Finding> {
         let failures = self.failures.iter().map(|reason| {
-            Finding::failure(CHECK, reason, "remove the cause; the node tries again")
+            Finding::failure(CHECK, reason, "remove the cause; the host tries again")
         });
         let gaps = self.vms.iter().filter_map(|(name, gap)| {
             let ProtectionGap { reason, advice, .. } = gap.as_ref()?;

@@ -103,7 +103,7 @@ impl Router {
                 format!("{reason}; then `blixard net restart`, and restart the VMs"),
             ),
             Some(StartError::Failed(reason)) => {
-                Finding::failure(CHECK, reason, "remove the cause; the node tries again")
+                Finding::failure(CHECK, reason, "remove the cause; the host tries again")
             }
             None if self.guests == 0 => return None,
             None => Finding::ok(

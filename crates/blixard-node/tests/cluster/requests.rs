@@ -132,7 +132,7 @@ async fn a_repeated_request_has_one_effect_and_one_answer() {
     // The image no longer exists. The retry is still recognised as the request that created a vm from it.
     let (status, answer) = send(there, &id(1), create, &web).await;
     assert!(
-        status == StatusCode::NOT_FOUND && answer.contains("the vm was deleted"),
+        status == StatusCode::NOT_FOUND && answer.contains("the VM was deleted"),
         "{status} {answer}"
     );
 }

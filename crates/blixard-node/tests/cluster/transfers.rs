@@ -120,7 +120,7 @@ async fn invalid_rate_limits_are_rejected() {
     )
     .await;
     assert!(
-        kind == FaultKind::Conflict && message.contains("name another node"),
+        kind == FaultKind::Conflict && message.contains("name another host"),
         "{message}"
     );
     assert_eq!(
@@ -326,7 +326,7 @@ async fn a_transfer_for_a_vm_can_be_paused_but_not_cancelled() {
             .await,
     );
     assert!(
-        kind == FaultKind::Conflict && message.contains("a vm there waits for it"),
+        kind == FaultKind::Conflict && message.contains("a VM there waits for it"),
         "{message}"
     );
     assert_eq!(

@@ -239,7 +239,7 @@ async fn create(
         .output
         .show(&created, |_| format!("{ticket}\n"), |_| vec![granted.id])?;
     output::note(&format!(
-        "client {} has the role {}. Store this word as the secret BLIXARD_KEY: it is shown only now",
+        "client {} has the role {}. Store this API key as the secret BLIXARD_KEY: it is shown only now",
         output::clean(&granted.name),
         roles_text(&granted)
     ));

@@ -309,9 +309,9 @@ fn progress(image: &ImageName, pulled: &PullView) -> String {
     match &pulled.failure {
         Some(failure) => format!("pulling {image}: {}; retrying", output::sentence(failure)),
         None if pulled.bytes_total == 0 => format!("pulling {image}: searching for sources"),
-        None if pulled.sources == 1 => format!("pulling {image}: {done} of {total} from 1 node"),
+        None if pulled.sources == 1 => format!("pulling {image}: {done} of {total} from 1 host"),
         None => format!(
-            "pulling {image}: {done} of {total} from {} nodes",
+            "pulling {image}: {done} of {total} from {} hosts",
             pulled.sources
         ),
     }

@@ -346,9 +346,9 @@ async fn run_token(client: &Client, verb: TokenVerb) -> anyhow::Result<()> {
                 |created| vec![created.token.id],
             )?;
             let nodes = match uses {
-                None => "any number of nodes".to_owned(),
-                Some(1) => "one node".to_owned(),
-                Some(uses) => format!("{uses} nodes"),
+                None => "any number of hosts".to_owned(),
+                Some(1) => "one host".to_owned(),
+                Some(uses) => format!("{uses} hosts"),
             };
             let end = match ttl_ms {
                 Some(ms) => format!("for {}", output::span(ms)),

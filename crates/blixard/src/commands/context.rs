@@ -230,7 +230,7 @@ fn choice_text(choice: &Choice) -> String {
 
     let mut table = Table::of_pairs();
     table.row([&"context", &context]);
-    table.row([&"nodes", &nodes]);
+    table.row([&"hosts", &nodes]);
     table.row([&"selected by", &choice.origin]);
     table.render()
 }

@@ -52,7 +52,7 @@ async fn discover(output: Output) -> anyhow::Result<()> {
         |found| found.iter().map(|node| node.endpoint_id).collect(),
     )?;
     if found.is_empty() {
-        output::note("no node answers on the local network");
+        output::note("no host answers on the local network");
     }
     Ok(())
 }

@@ -163,7 +163,7 @@ pub(super) async fn export(
         let mut read_exact = |buffer: &mut [u8]| {
             let read = runtime.block_on(frames.read_exact(buffer));
             read.map(drop).map_err(|error| {
-                io::Error::other(format!("the connection to the node was lost: {error}"))
+                io::Error::other(format!("the connection to the host was lost: {error}"))
             })
         };
         let count = |piece: Piece| {

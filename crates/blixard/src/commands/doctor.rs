@@ -170,13 +170,13 @@ fn text(checkups: &[Checkup]) -> String {
             let word = severity.word();
             let blanks = " ".repeat(8 - word.len().min(7));
             text += &format!(
-                "{}{blanks} {about:<10} {}\n",
+                "{}{blanks} {about:<13} {}\n",
                 output::state(word),
                 output::sentence(says)
             );
             if let Some(advice) = advice {
                 let advice = output::sentence(advice);
-                text += &format!("{:20}to do: {advice}\n", "");
+                text += &format!("{:23}to do: {advice}\n", "");
             }
         }
     }
@@ -204,9 +204,9 @@ mod tests {
         assert_eq!(code(&found(&[&fine, &slow])), 1);
         let all = found(&[&fine, &slow, &full]);
         assert_eq!(code(&all), 2);
-        let expected = "failure  space      the disk is full\n                    to do: free some\n\
-                        warning  disk       it is slow\n                    to do: use a faster one\n\
-                        ok       kvm        KVM runs guests\n";
+        let expected = "failure  space         the disk is full\n                       to do: free some\n\
+                        warning  disk          it is slow\n                       to do: use a faster one\n\
+                        ok       kvm           KVM runs guests\n";
         assert_eq!(text(&all), expected);
     }
 
@@ -220,8 +220,7 @@ mod tests {
             findings: vec![finding],
         };
 
-        let expected =
-            "failure  peers      rack does not answer\n                    to do: start rack\n";
+        let expected = "failure  peers         rack does not answer\n                       to do: start rack\n";
         assert_eq!(text(&[checkup]), expected);
     }
 }

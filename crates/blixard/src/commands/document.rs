@@ -475,7 +475,7 @@ async fn watch(client: &Client, keys: &KeySelection, output: Output) -> anyhow::
         output.show_item(&entry?, line, |entry| entry.key.clone())?;
     }
     bail!(
-        "the node ended the stream of document {}: try again, or name another node with --addr",
+        "the host ended the stream of document {}: try again, or name another host with --addr",
         keys.document
     )
 }

@@ -78,7 +78,7 @@ impl OfNode {
         let node = self.node;
         client.uncordon(node).await?;
         let text = format!(
-            "{} gets VMs again; `blixard cluster rebalance` moves some there\n",
+            "{} accepts VMs again; `blixard cluster rebalance` migrates some there\n",
             hosts::mention(node)
         );
         self.output.show(
@@ -167,7 +167,7 @@ impl Rebalance {
     pub(super) async fn run(self, client: &Client) -> anyhow::Result<()> {
         let plan = client.rebalancing().await?;
         if plan.is_empty() {
-            let text = "no move would improve the balance\n".to_owned();
+            let text = "no migration would improve the balance\n".to_owned();
             return self.output.show(&plan, |_| text, |plan| names(plan));
         }
         if self.dry_run {
@@ -182,7 +182,7 @@ impl Rebalance {
             .filter_map(|migration| migration.name.parse().ok())
             .collect();
         if !vms.is_empty() {
-            self.confirmation.ask("Move them?").await?;
+            self.confirmation.ask("Migrate these VMs?").await?;
         }
         let mut request = BeginRebalance::default();
         request.pace_ms = Some(u64::try_from(self.pace.as_millis()).unwrap_or(u64::MAX));

@@ -118,18 +118,17 @@ async fn watch(
         };
         let since = *silent_since.get_or_insert_with(|| {
             output::note(&format!(
-                "lost the stream of events ({}); trying another node",
+                "lost the stream of events ({}); trying another host",
                 output::clean(&why)
             ));
             tokio::time::Instant::now()
         });
         if since.elapsed() >= RETRY_TIMEOUT {
             let message = format!(
-                "no node has sent events for {} s: {why}",
+                "no host has sent events for {} s: {why}",
                 RETRY_TIMEOUT.as_secs()
             );
-            let next_step =
-                "check that the nodes run; `blixard cluster status --stale` asks without a leader";
+            let next_step = "check that the hosts are up; `blixard cluster status --stale` asks without a leader";
             return Err(Failure::new(Exit::Unreachable, message)
                 .next_step(next_step)
                 .into());

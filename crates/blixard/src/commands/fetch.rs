@@ -106,7 +106,7 @@ fn failure(error: FetchError) -> anyhow::Error {
     match &error {
         FetchError::Refused => Failure::new(Exit::Refused, &error).next_step("ask for a new ticket").into(),
         FetchError::Unreachable { .. } => Failure::new(Exit::Unreachable, &error)
-            .next_step("run the same command again when the node is reachable: the transfer resumes where it stopped")
+            .next_step("run the same command again when the host is reachable: the transfer resumes where it stopped")
             .into(),
         FetchError::Hidden(_) => Failure::new(Exit::Failure, &error).next_step("give a PATH after the ticket").into(),
         FetchError::Staging(StagingError::Folder(_)) => {
@@ -154,7 +154,7 @@ impl ProgressDisplay {
     fn update_bar(&mut self, progress: &FetchProgress) {
         let bar = self
             .bar
-            .get_or_insert_with(|| ByteBar::start("searching for the node", None));
+            .get_or_insert_with(|| ByteBar::start("searching for the host", None));
         if progress.name.is_empty() {
             let label = match &progress.waits {
                 Some(reason) => format!("waiting: {reason}"),

@@ -54,8 +54,8 @@ pub(super) async fn run(client: &Client, log: Log) -> anyhow::Result<()> {
         output.show_item(&entry, line, |entry| entry.number)?;
     }
     Err(
-        Failure::new(Exit::Unreachable, "the node ended the stream of the log")
-            .next_step("try again, or name another node with --addr")
+        Failure::new(Exit::Unreachable, "the host ended the stream of the log")
+            .next_step("try again, or name another host with --addr")
             .into(),
     )
 }

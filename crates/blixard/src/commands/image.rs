@@ -341,7 +341,7 @@ async fn delete(
     output: Output,
 ) -> anyhow::Result<()> {
     let question = format!(
-        "This erases image {name} on all nodes. A VM in the trash needs its image. Delete?"
+        "This erases image {name} on all hosts. A VM in the trash needs its image. Delete?"
     );
     confirmation.ask(&question).await?;
     client.delete_image(name).await?;

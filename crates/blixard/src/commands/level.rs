@@ -119,13 +119,13 @@ impl LevelStatus {
             .any(|hold| hold.reason == Reason::Label);
         if is_held_by_label {
             return Some(format!(
-                "Nodes can return to their old version until the feature level rises to {next}.\n\
-                 To let it rise, remove the label {LEVEL_LABEL} and restart its node.\n"
+                "Hosts can return to their old version until the feature level rises to {next}.\n\
+                 To let it rise, remove the label {LEVEL_LABEL} and restart Blixard on that host.\n"
             ));
         }
         Some(format!(
-            "After the last node, the feature level rises to {next}, and no node can go back.\n\
-             To postpone that, start one node with the label {LEVEL_LABEL}={level}.\n"
+            "After the last host, the feature level rises to {next}, and no host can go back.\n\
+             To postpone that, start one host with the label {LEVEL_LABEL}={level}.\n"
         ))
     }
 }

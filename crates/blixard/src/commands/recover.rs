@@ -88,7 +88,7 @@ pub(super) async fn run(client: &Client, recover: Recover) -> anyhow::Result<()>
     output.show(
         &plan,
         |_| {
-            format!("the cluster is recovered: {} is the leader. Lost nodes can join again with an empty data directory and a \
+            format!("the cluster is recovered: {} is the leader. Lost hosts can join again with an empty data directory and a \
                  ticket from `blixard cluster token create`\n", hosts::mention(leader))
         },
         lost_names,
@@ -107,20 +107,20 @@ fn confirm(lost: &BTreeSet<NodeId>) -> anyhow::Result<()> {
             "name them, and confirm: --lost {} --yes",
             named.replace(' ', "")
         );
-        return Err(Failure::usage("name the nodes that are lost for good")
+        return Err(Failure::usage("name the hosts that are lost for good")
             .next_step(next_step)
             .into());
     }
     output::note(&format!(
-        "These nodes must be destroyed, or switched off and never started again: a node that still runs continues to run its \n\
-         vms until it reaches this cluster. To confirm, type their numbers ({named}):"
+        "These hosts must be destroyed, or switched off and never started again: a host that still runs continues to run its \n\
+         VMs until it reaches this cluster. To confirm, type their numbers ({named}):"
     ));
     let mut line = String::new();
     io::stdin().read_line(&mut line)?;
     if is_confirmed(lost, &line) {
         return Ok(());
     }
-    let next_step = "to keep a node that is only stopped, name the others with --lost";
+    let next_step = "to keep a host that is only stopped, name the others with --lost";
     Err(Failure::usage(format!(
         "nothing was changed: {:?} is not {named}",
         line.trim()
@@ -156,7 +156,7 @@ fn text(plan: &RecoveryView) -> String {
     ]);
     for lost in &plan.lost {
         let vms = match lost.vms.as_slice() {
-            [] => "it had no vms".to_owned(),
+            [] => "it had no VMs".to_owned(),
             vms => format!("the disks of these VMs are lost: {}", output::list(vms)),
         };
         facts.row([&"removes", &format!("{}: {vms}", hosts::mention(lost.id))]);
@@ -165,7 +165,7 @@ fn text(plan: &RecoveryView) -> String {
         facts.row([
             &"lost images",
             &format!(
-                "{} (no other node has a copy)",
+                "{} (no other host has a copy)",
                 output::list(&plan.lost_images)
             ),
         ]);
@@ -188,9 +188,9 @@ fn text(plan: &RecoveryView) -> String {
         &format!("{age}at index {}", plan.last_index),
     ]);
     let changes = if plan.may_lose_changes {
-        "may be lost: the unreachable nodes could have committed some without the others"
+        "may be lost: the unreachable hosts could have committed some without the others"
     } else {
-        "none is lost: the reachable nodes have every acknowledged change"
+        "none is lost: the reachable hosts have every acknowledged change"
     };
     facts.row([&"later changes", &changes]);
     facts.render()

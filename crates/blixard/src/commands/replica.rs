@@ -1,7 +1,7 @@
 //! Shows replicas, and fails over to them: the parts that VMs and volumes share.
 
 use blixard_api::{Client, CopyView, FailOver, FailoverView, ReplicaView};
-use blixard_core::{GroupName, NodeId};
+use blixard_core::{GroupName, NodeId, Replica};
 use clap::Args;
 
 use crate::support::confirmation::Confirmation;
@@ -87,15 +87,23 @@ fn loss(group: &GroupName, failover: &FailoverView) -> String {
     text
 }
 
+/// Returns the word that users read for a state. `Display` gives the value that metrics use, which cannot change.
+fn state_text(state: Replica) -> String {
+    if state == Replica::Whole {
+        return "in sync".to_owned();
+    }
+    state.to_string()
+}
+
 /// Describes the replicas that the state knows in one line.
 pub(super) fn copies_text(copies: &[CopyView], wanted: u8) -> String {
     let mut parts: Vec<String> = copies
         .iter()
-        .map(|copy| format!("{} {}", hosts::mention(copy.node), copy.state))
+        .map(|copy| format!("{} {}", hosts::mention(copy.node), state_text(copy.state)))
         .collect();
     let lacking = usize::from(wanted).saturating_sub(copies.len());
     if lacking > 0 {
-        parts.push(format!("{lacking} without a node"));
+        parts.push(format!("{lacking} without a host"));
     }
     parts.join(", ")
 }
@@ -106,7 +114,7 @@ pub(super) fn add_rows(table: &mut Table, replicas: &[ReplicaView]) {
         let mut parts = vec![format!(
             "{}: {}",
             hosts::mention(replica.node),
-            replica.state
+            state_text(replica.state)
         )];
         match (replica.age_ms, replica.bytes_at_risk) {
             (Some(0), Some(0)) if replica.lacking_snapshots > 0 => {

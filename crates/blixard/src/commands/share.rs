@@ -256,9 +256,9 @@ async fn find(client: &Client, id: ShareId) -> anyhow::Result<NodeSharesView> {
             .map(|view| hosts::name(view.node))
             .collect();
         let message = match silent.as_slice() {
-            [] => format!("no node has share {id}"),
+            [] => format!("no host has share {id}"),
             silent => format!(
-                "no reachable node has share {id}; unreachable nodes: {}",
+                "no reachable host has share {id}; unreachable hosts: {}",
                 output::list(silent)
             ),
         };

@@ -90,7 +90,7 @@ fn text(
         .map_or_else(|| "none".to_owned(), |leader| hosts::mention(leader));
     facts.row([&"leader", &format!("{leader}, term {}", view.term)]);
     facts.row([&"quorum", &view.margin]);
-    facts.row([&"nodes", &nodes_text(view)]);
+    facts.row([&"hosts", &nodes_text(view)]);
     if !cordons.is_empty() {
         let each = cordons.iter().map(|cordon| {
             format!(
@@ -163,7 +163,7 @@ fn text(
 fn advice(view: &ClusterView) -> String {
     if view.leader.is_none() {
         return "\nWithout a leader, the cluster accepts no changes. Guests with HA pause, and the others continue to run.\n\
-                Start the missing nodes again: this loses nothing. If \
+                Start the missing hosts again: this loses nothing. If \
                 they are lost for good,\n\
                 `blixard cluster recover --dry-run` shows the consequences of continuing without them.\n"
             .to_owned();
@@ -173,9 +173,9 @@ fn advice(view: &ClusterView) -> String {
         return String::new();
     };
     format!(
-        "\nOnly one of two nodes votes, because two voters would both be needed. While {} is down, the cluster accepts no changes;\n\
-         guests without HA continue to run. A cluster of three nodes survives the loss of any one. The third may be a small host that only votes:\n\
-         `blixard node --witness`.\n",
+        "\nOnly one of two hosts votes, because two voters would both be needed. While {} is down, the cluster accepts no changes;\n\
+         guests without HA continue to run. A cluster of three hosts survives the loss of any one. The third may be a small host that only votes:\n\
+         `blixard node --witness`, or `witness = true` in its blixard.toml.\n",
         hosts::mention(voter.id)
     )
 }
@@ -453,7 +453,7 @@ pub(crate) mod tests {
             "problems first, then the leader"
         );
         assert!(
-            text.contains("\nnodes     3: 2 ready, 1 unreachable (node 2)\n"),
+            text.contains("\nhosts     3: 2 ready, 1 unreachable (node 2)\n"),
             "{text}"
         );
         assert!(

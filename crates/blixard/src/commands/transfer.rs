@@ -219,7 +219,7 @@ fn end_of_watch(views: &[NodeTransfersView], silence: Duration) -> Option<Result
         return None;
     }
     let message = format!(
-        "no transfers are left on the reachable nodes; unreachable nodes: {}",
+        "no transfers are left on the reachable hosts; unreachable hosts: {}",
         output::list(silent)
     );
     Some(Err(Failure::new(Exit::Unreachable, message)))

@@ -229,7 +229,7 @@ fn note_silent_nodes(view: &TrashView) {
     if !view.silent_nodes.is_empty() {
         let nodes = output::list(view.silent_nodes.iter().map(hosts::mention));
         output::note(&format!(
-            "warning: this leaves out {nodes}, which does not answer or is older"
+            "warning: this leaves out {nodes}, which does not answer or runs an older release"
         ));
     }
 }

@@ -53,7 +53,7 @@ async fn print_link(client: &Client, node: NodeId) -> anyhow::Result<()> {
     if let Some(fingerprint) = &view.fingerprint {
         let fingerprint = output::clean(fingerprint);
         output::note(&format!(
-            "Browsers warn of the node's certificate. Accept it if its SHA-256 is\n  {fingerprint}"
+            "Browsers warn of the host's certificate. Accept it if its SHA-256 is\n  {fingerprint}"
         ));
     }
     output::note(&format!(

@@ -395,7 +395,7 @@ async fn attach(
     if client.vm(vm).await?.node.is_none() {
         return volume.show(
             &client.volume(name).await?,
-            &format!("belongs to VM {vm}, which has no node yet"),
+            &format!("belongs to VM {vm}, which has no host yet"),
         );
     }
 
@@ -403,7 +403,7 @@ async fn attach(
     if view.state == VolumeState::Lost {
         let failure = Failure::new(
             Exit::WaitFailed,
-            format!("the node of volume {name} was removed"),
+            format!("the host of volume {name} was removed"),
         );
         bail!(failure.next_step(format!(
             "run `blixard volume failover {name}`, or detach it"
@@ -522,7 +522,7 @@ async fn move_to_pool(
         let mut last = own_move(&view);
         let mut changed_at = Instant::now();
         while let (Some(limit), Some(present)) = (waiting.limit(), own_move(&view)) {
-            let next_step = format!("the node keeps trying: see `blixard volume show {name}`");
+            let next_step = format!("the host keeps trying: see `blixard volume show {name}`");
             if last.as_ref() != Some(&present) {
                 changed_at = Instant::now();
             }

@@ -12,7 +12,7 @@ use crate::failure::{Exit, Failure};
 /// Flag that skips the question.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct Confirmation {
-    /// Do not ask for confirmation. The command never asks when its input or output is redirected.
+    /// Do not ask for confirmation. Without a terminal, no command asks, and some refuse unless you give --yes.
     #[arg(short, long)]
     yes: bool,
 }

@@ -363,7 +363,7 @@ fn variable(name: &str) -> Option<String> {
 pub(crate) fn key_ticket() -> anyhow::Result<Option<KeyTicket>> {
     let invalid = |error| {
         let failure = Failure::usage(format!("{KEY_VARIABLE}: {error}"));
-        failure.next_step("set it to the whole word that `blixard client create` has printed")
+        failure.next_step("set it to the complete API key that `blixard client create` has printed")
     };
     let ticket = variable(KEY_VARIABLE).map(|text| text.parse().map_err(invalid));
     Ok(ticket.transpose()?)
@@ -381,7 +381,7 @@ pub(crate) fn client_key() -> anyhow::Result<SecretKey> {
 fn with_context(error: anyhow::Error, context: Option<ContextName>) -> anyhow::Error {
     match (exit_of(&error), context) {
         (Exit::Unreachable | Exit::Refused, Some(name)) => {
-            error.context(format!("ask the nodes of context {name}"))
+            error.context(format!("ask the hosts of context {name}"))
         }
         _ => error,
     }
@@ -482,16 +482,16 @@ async fn resolve_node(
         Err(error) => {
             let next_step = match target {
                 Target::HostPort(_) => {
-                    "check that the node runs, and that the port is that of its --bind"
+                    "check that `blixard node` runs there, and that the port is that of its --bind"
                 }
                 Target::Domain(_) => {
                     "check the DNS records of this name, and that a name server answers"
                 }
                 Target::Registry(_) => {
-                    "a node writes this file into its data directory when it starts"
+                    "`blixard node` writes this file into its data directory when it starts"
                 }
                 Target::Ticket(_) | Target::Endpoint(_) => {
-                    "name the node by HOST:PORT or by its registry file"
+                    "name the host by HOST:PORT or by its registry file"
                 }
             };
             Err(Failure::new(Exit::Unreachable, format!("{error:#}"))
@@ -511,11 +511,11 @@ async fn local_nodes(user: &UserState) -> anyhow::Result<Vec<PeerAddress>> {
             .map(async |(path, registry)| is_running(registry).await.then_some((path, registry))),
     );
     let running: Vec<_> = running.await.into_iter().flatten().collect();
-    let choose = "name a node with --addr HOST:PORT or BLIXARD_NODE_ADDR, also by a registry file, a ticket or an endpoint id; \
-                  `blixard context add` saves nodes under a name";
+    let choose = "name a host with --addr HOST:PORT or BLIXARD_NODE_ADDR, also by a registry file, a ticket or an endpoint id; \
+                  `blixard context add` saves hosts under a name";
     let Some((_, first)) = running.first() else {
         let failure = match known.as_slice() {
-            [] => Failure::usage("no node is named, and you have started none on this host")
+            [] => Failure::usage("no host is named, and you have not started `blixard node` here")
                 .next_step(choose),
             known => {
                 let paths = known
@@ -524,10 +524,10 @@ async fn local_nodes(user: &UserState) -> anyhow::Result<Vec<PeerAddress>> {
                     .collect::<Vec<_>>()
                     .join(", ");
                 let message = format!(
-                    "no node is named, and no node that you started on this host runs ({paths})"
+                    "no host is named, and no node that you started on this host runs ({paths})"
                 );
                 Failure::new(Exit::Unreachable, message)
-                    .next_step("start one again, or name another node with --addr")
+                    .next_step("start one again, or name another host with --addr")
             }
         };
         return Err(failure.into());
@@ -542,7 +542,7 @@ async fn local_nodes(user: &UserState) -> anyhow::Result<Vec<PeerAddress>> {
             .collect::<Vec<_>>()
             .join(", ");
         let message =
-            format!("no node is named, and nodes of several clusters run on this host ({paths})");
+            format!("no host is named, and nodes of several clusters run on this host ({paths})");
         return Err(Failure::usage(message)
             .next_step("choose one with --addr and its registry file")
             .into());

@@ -194,7 +194,7 @@ impl ContextFile {
             ))
         })?;
         for (name, entry) in &contexts.contexts {
-            ensure!(!entry.nodes.is_empty(), "context {name} names no node");
+            ensure!(!entry.nodes.is_empty(), "context {name} names no host");
             for node in &entry.nodes {
                 node.parse::<Target>()
                     .with_context(|| format!("read context {name}"))?;
@@ -385,7 +385,7 @@ mod tests {
         for (text, expected) in [
             ("[contexts]\ncurrent = ", "line 2: "),
             ("colour = 'red'", "colour"),
-            ("[contexts.home]\nnodes = []", "names no node"),
+            ("[contexts.home]\nnodes = []", "names no host"),
             ("[contexts.home]\nnodes = ['here']", "HOST:PORT"),
             (
                 "[contexts.'a b']\nnodes = ['10.0.0.1:7001']",

@@ -66,7 +66,7 @@ impl Sink {
             }
         }
         if bytes_done != bytes_expected {
-            bail!("the node sent {bytes_done} of {bytes_expected} bytes");
+            bail!("the host sent {bytes_done} of {bytes_expected} bytes");
         }
         if let Self::File(replacement, mut file) = self {
             file.flush().await.context("write the image")?;

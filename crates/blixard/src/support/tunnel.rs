@@ -12,7 +12,7 @@ pub(crate) fn reason(broken: Broken) -> anyhow::Error {
             }
             Some(cut) => cut.into(),
             None if error.kind() == std::io::ErrorKind::NotConnected => {
-                anyhow::Error::from(error).context("the node no longer answers")
+                anyhow::Error::from(error).context("the host no longer answers")
             }
             None => anyhow!("the guest accepts no more data"),
         },

@@ -55,7 +55,7 @@ pub(crate) fn peer(text: &str) -> Result<String, String> {
         Ok(Target::Domain(domain)) => Ok(domain.to_string()),
         Err(error) if Domain::is_meant(text) => Err(error.to_string()),
         _ => {
-            let expected = "expected HOST:PORT of the other node's --bind, such as 10.0.0.1:7001, or dns:cluster.example.org";
+            let expected = "expected HOST:PORT of the other host's --bind, such as 10.0.0.1:7001, or dns:cluster.example.org";
             Err(expected.to_owned())
         }
     }
@@ -150,7 +150,7 @@ pub(crate) fn uses(text: &str) -> Result<Uses, String> {
         _ if text == UNLIMITED => Ok(Uses(None)),
         Ok(0) => Ok(Uses(None)),
         Ok(uses) => Ok(Uses(Some(uses))),
-        Err(_) => Err(format!("expected a number of nodes, or {UNLIMITED}")),
+        Err(_) => Err(format!("expected a number of hosts, or {UNLIMITED}")),
     }
 }
 

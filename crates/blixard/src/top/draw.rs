@@ -40,7 +40,7 @@ const SUMMARY_NAME_WIDTH: usize = 8;
 const NAME_WIDTH: usize = 18;
 
 const HELP: &[(&str, &str)] = &[
-    ("1 2 3 4, Tab, ← →", "show vms, nodes, transfers or events"),
+    ("1 2 3 4, Tab, ← →", "show VMs, hosts, transfers or events"),
     ("↓ ↑, j k", "select a row"),
     (
         "PgDn PgUp, g G",
@@ -51,11 +51,11 @@ const HELP: &[(&str, &str)] = &[
     ("< >", "sort by the previous or the next column"),
     ("r", "reverse the order"),
     ("t", "show graphs of 1 hour, 6 hours or 2 days, or none"),
-    ("s", "start the vm"),
-    ("x", "stop the vm, after a question"),
-    ("d, m", "delete the vm, or move it, after a question"),
-    ("c, e", "open the vm's console, or a shell; Ctrl-] returns"),
-    ("l", "follow the vm's log; Ctrl-] returns"),
+    ("s", "start the VM"),
+    ("x", "stop the VM, after confirmation"),
+    ("d, m", "delete or migrate the VM, after confirmation"),
+    ("c, e", "open the VM's console, or a shell; Ctrl-] returns"),
+    ("l", "follow the VM's log; Ctrl-] returns"),
     ("Esc", "remove the last result, then the filter"),
     ("Ctrl-L", "draw the screen again"),
     ("q, Ctrl-C", "quit"),
@@ -254,8 +254,8 @@ fn summary(dashboard: &Dashboard, width: usize) -> Vec<Line<'static>> {
     let mut lines = vec![line("cluster", vec![identity.into()])];
     lines.extend(margin.map(|(name, text)| line(name, vec![Span::styled(text, style)])));
     lines.extend([
-        line("nodes", vec![status::nodes_text(cluster).into()]),
-        line("vms", vms),
+        line("hosts", vec![status::nodes_text(cluster).into()]),
+        line("VMs", vms),
         line("in use", vec![status::use_text(cluster).into()]),
     ]);
     lines
@@ -296,7 +296,7 @@ fn table(dashboard: &mut Dashboard, mut area: Rect, frame: &mut Buffer) {
         .render(take_top(&mut area, 1), frame);
     if listing.rows.is_empty() {
         let text = match listing.total {
-            0 if is_loading => "waiting for the node's answer".to_owned(),
+            0 if is_loading => "waiting for the host's answer".to_owned(),
             0 => format!("no {title}"),
             _ => "no row matches the filter; Esc removes it".to_owned(),
         };
@@ -391,7 +391,7 @@ fn action(dashboard: &Dashboard, width: usize) -> Vec<Line<'static>> {
                 Action::Delete => {
                     format!("Delete VM {name}? Its disk and snapshots go to the trash. [y/N]")
                 }
-                Action::Migrate => format!("Move VM {name} to the best other node? [y/N]"),
+                Action::Migrate => format!("Migrate VM {name} to the best other host? [y/N]"),
             };
             (
                 action.command(name),

@@ -30,8 +30,8 @@ pub(super) enum Tab {
 
 /// The tabs in the order of their keys, with their titles.
 pub(super) const TABS: [(Tab, &str); 4] = [
-    (Tab::Vms, "vms"),
-    (Tab::Nodes, "nodes"),
+    (Tab::Vms, "VMs"),
+    (Tab::Nodes, "hosts"),
     (Tab::Transfers, "transfers"),
     (Tab::Events, "events"),
 ];
@@ -227,7 +227,7 @@ impl Dashboard {
             .is_some_and(|cluster| cluster.leader.is_none())
         {
             let text = "No leader: guests with HA pause, no VM can be started or stopped, and this state may be out \
-                        of date. Start the missing nodes.";
+                        of date. Start the missing hosts.";
             return Some(text.to_owned());
         }
         match (self.tab, &self.transfers, &self.events_problem) {

@@ -103,7 +103,7 @@ fn the_first_screen_has_the_margin_and_the_vms() {
     press(&mut dashboard, "2j");
     shows(
         &mut dashboard,
-        &["[2 nodes]", "> 2 ", "unreachable  3m ago"],
+        &["[2 hosts]", "> 2 ", "unreachable  3m ago"],
     );
 }
 

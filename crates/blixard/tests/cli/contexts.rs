@@ -138,7 +138,7 @@ fn errors_about_contexts_name_the_cause() {
     assert!(
         unreachable
             .stderr
-            .starts_with("error: ask the nodes of context lab: "),
+            .starts_with("error: ask the hosts of context lab: "),
         "{unreachable:?}"
     );
     for line in [

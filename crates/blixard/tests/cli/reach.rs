@@ -17,7 +17,7 @@ fn every_form_of_address_selects_the_node() {
         .json();
     let endpoint = facts["nodes"][0]["endpoint_id"].as_str().unwrap();
     let ticket = env.run(&["cluster", "token", "create"]).succeeds();
-    assert!(ticket.stderr.contains("one node for 1h"), "{ticket:?}");
+    assert!(ticket.stderr.contains("one host for 1h"), "{ticket:?}");
     let ticket = ticket.stdout.trim();
     assert!(ticket.starts_with("blixard") && !ticket.contains(char::is_whitespace));
     for address in [&node.address, node.registry(), endpoint, ticket] {

@@ -228,7 +228,7 @@ fn a_limited_wait_prints_its_reason_once_and_ends_with_code_9() {
         .collect();
     assert_eq!(
         notes,
-        ["still waiting: VM web: no node has reported its state yet"],
+        ["still waiting: VM web: no host has reported its state yet"],
         "{ran:?}"
     );
     assert!(
@@ -253,7 +253,7 @@ fn a_terminal_shows_the_progress_of_the_image() {
         &server.env,
         &["vm", "start", "web", "--addr", &server.registry],
     );
-    session.sees("image 50 % of 1 GiB from 2 nodes");
+    session.sees("image 50 % of 1 GiB from 2 hosts");
     session.ends_when_interrupted();
 }
 

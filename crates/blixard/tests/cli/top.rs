@@ -24,7 +24,7 @@ fn the_dashboard_follows_and_changes_the_cluster() {
     env.run(&["image", "import", "--name", "tiny", &env.disk("d.raw", 0)])
         .succeeds();
     let mut top = start(&env, &node.address);
-    top.shows(&["1 of 1 voters reachable", "no vms"]);
+    top.shows(&["1 of 1 voters reachable", "no VMs"]);
 
     env.run(&["vm", "create", "db", "--image", "tiny"])
         .succeeds();

@@ -87,7 +87,7 @@ fn a_vm_is_created_restarted_and_deleted() {
 
     let explained = env.run(&["vm", "explain", "web"]).succeeds().stdout;
     assert!(
-        explained.starts_with("VM web is on node 1: 1 of 1 nodes fit\n"),
+        explained.starts_with("VM web is on node 1: 1 of 1 hosts fit\n"),
         "{explained}"
     );
     env.run(&["image", "delete", "tiny", "-o", "json"])
@@ -131,7 +131,7 @@ fn waiting_ends_at_the_time_limit_with_the_state() {
     );
     let explained = env.run(&["vm", "explain", "web"]).succeeds().stdout;
     assert!(
-        explained.contains("no node yet") && explained.contains("zone=elsewhere"),
+        explained.contains("no host yet") && explained.contains("zone=elsewhere"),
         "{explained}"
     );
     env.run(&["vm", "delete", "web", "--no-wait"]).succeeds();

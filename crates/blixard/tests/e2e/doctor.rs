@@ -52,7 +52,7 @@ fn paths_are_shown_and_blocked_udp_is_reported() {
     );
     let trace = cluster.run(3, &["peer", "trace", "1"]).succeeds().stdout;
     assert!(
-        trace.contains("node 1") && trace.contains("no relay and no other node"),
+        trace.contains("node 1") && trace.contains("no relay and no other host"),
         "{trace}"
     );
     let paths = cluster
@@ -72,7 +72,7 @@ fn paths_are_shown_and_blocked_udp_is_reported() {
         .ends_with(DOCTOR_FOUND_FAILURE);
     let (severity, text) = finding_about(&ran, "udp");
     assert!(
-        severity == "failure" && text.contains("UDP is blocked: 2 nodes answer at their TCP ports"),
+        severity == "failure" && text.contains("UDP is blocked: 2 hosts answer at their TCP ports"),
         "{text}"
     );
     assert_eq!(finding_about(&ran, "quorum").0, "failure");
@@ -126,7 +126,7 @@ fn full_disk_and_unusable_kvm_are_reported() {
     assert_eq!(finding_about(&ran, "space").0, "failure");
     let (severity, text) = finding_about(&ran, "node");
     assert!(
-        severity == "failure" && text.contains("no node answers"),
+        severity == "failure" && text.contains("no host answers"),
         "{text}"
     );
     let (severity, text) = finding_about(&ran, "kvm");

@@ -269,7 +269,7 @@ fn a_vm_comes_back_with_its_data_and_its_old_host_keeps_the_rest() {
     let status = || watched.run(via, "vm status db").stdout;
     eventually("a new replica", || {
         status()
-            .contains("at risk: the loss of its node would end the majority")
+            .contains("at risk: the loss of its host would end the majority")
             .then_some(())
     });
 

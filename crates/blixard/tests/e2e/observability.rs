@@ -374,15 +374,15 @@ fn events_are_equal_on_all_nodes_and_survive_restarts() {
     let reported = texts(&all[0]);
     assert_eq!(reported[0], "node 1 founded the cluster");
     for text in [
-        "node 2 was let in",
-        "node 3 was let in",
+        "node 2 joined the cluster",
+        "node 3 joined the cluster",
         "node 2 started and has caught up",
         "nodes 1, 2, 3 vote",
         "image base was added on node 2",
-        "vm web was created",
-        &format!("vm web was given to node {placed}"),
-        &format!("vm web runs on node {placed}"),
-        "vm vast was created",
+        "VM web was created",
+        &format!("VM web was placed on node {placed}"),
+        &format!("VM web runs on node {placed}"),
+        "VM vast was created",
     ] {
         assert!(
             reported.contains(&text),
@@ -391,7 +391,7 @@ fn events_are_equal_on_all_nodes_and_survive_restarts() {
     }
     let created = all[0]
         .iter()
-        .find(|event| event["text"] == "vm web was created")
+        .find(|event| event["text"] == "VM web was created")
         .unwrap();
     let user = nix::unistd::User::from_uid(nix::unistd::getuid())
         .unwrap()
@@ -415,13 +415,13 @@ fn events_are_equal_on_all_nodes_and_survive_restarts() {
     let proxy = 1 + leader % 3;
     let other = 1 + proxy % 3;
     let mut follower = Follower::start(&cluster, proxy);
-    follower.wait_for_event(&format!("vm web runs on node {placed}"));
+    follower.wait_for_event(&format!("VM web runs on node {placed}"));
     cluster.run(other, &["vm", "stop", "web"]).succeeds();
-    follower.wait_for_event("vm web is to stop");
+    follower.wait_for_event("VM web was asked to stop");
     cluster.kill(&[proxy]);
     follower.wait_for_event(&format!("node {proxy} does not answer the leader"));
     cluster.run(other, &["vm", "delete", "vast"]).succeeds();
-    follower.wait_for_event("vm vast and its files are gone");
+    follower.wait_for_event("VM vast and its files are gone");
     cluster.spawn(proxy);
     follower.wait_for_event(&format!("node {proxy} answers the leader again"));
     let numbers: Vec<u64> = follower

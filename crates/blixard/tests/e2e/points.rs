@@ -138,7 +138,7 @@ fn backups_restore_in_this_cluster_in_another_and_without_any() {
         guest
             .run("doctor")
             .stdout
-            .contains("only this node has the data of VM db")
+            .contains("only this host has the data of VM db")
     );
 
     guest.write(20, "a-secret-of-the-guest");

@@ -238,7 +238,7 @@ fn replicas_and_snapshots_get_only_the_writes_around_a_change_of_pool() {
     };
     guest.write(10, "unchanged");
     guest.run("vm set db --replicas 1 --rpo 24h").succeeds();
-    await_replica(&guest, "node 1: whole");
+    await_replica(&guest, "node 1: in sync");
     guest.run("vm snapshot create db first").succeeds();
 
     // Only the records of the old file know the first of these writes.
@@ -252,7 +252,7 @@ fn replicas_and_snapshots_get_only_the_writes_around_a_change_of_pool() {
     assert_eq!(guest.read_bytes(), 2 * MIB as u64);
     guest.run("vm stop db --force").succeeds();
     guest.run("vm set db --unset node --rpo 1s").succeeds();
-    await_replica(&guest, "node 1: whole, has all data");
+    await_replica(&guest, "node 1: in sync, has all data");
     assert_eq!(guest.json("vm failover db --yes")["node"], 1);
     guest.check_export("db", &guest.model);
 }
@@ -281,7 +281,7 @@ fn a_failed_pool_takes_down_only_its_own_vms() {
     let refusal = guest.rejection("pool remove fast --host 3", ErrorCode::InUse);
     assert!(refusal.contains("VM db"), "{refusal}");
     guest.run("vm stop db --force").succeeds();
-    guest.await_status("node 2: whole, has all data");
+    guest.await_status("node 2: in sync, has all data");
     assert_eq!(mounts.each_ref().map(|it| disks_in(&it.source)), [1, 1]);
     guest.cluster.wait_for_boots(1, "other", 1);
 
@@ -316,7 +316,7 @@ fn a_failed_pool_takes_down_only_its_own_vms() {
     mounts[1].attach();
     guest.boots = 0;
     guest.boot();
-    guest.await_status("node 3: whole");
+    guest.await_status("node 3: in sync");
     guest.run("vm migrate db --to 3").succeeds();
     guest.write(21, "moved");
     guest.await_pool("fast");
@@ -356,7 +356,7 @@ fn the_advice_for_a_volume_in_a_failed_pool_brings_its_vm_back() {
     guest.output("load-volumes; until [ -b /dev/sda ]; do sleep 0.1; done");
     guest.output("printf rows | dd of=/dev/sda conv=fsync 2>/dev/null");
     guest.run("vm stop db --force").succeeds();
-    guest.await_status("node 2: whole, has all data");
+    guest.await_status("node 2: in sync, has all data");
 
     // The replica has the only copy of the volume within reach, so it stays although nobody wants it.
     mounts[1].detach();

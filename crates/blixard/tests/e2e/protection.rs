@@ -70,7 +70,7 @@ fn two_hosts_and_a_witness_restart_by_priority_what_fits() {
         2,
         "the protection",
         |vm| match vm["options"]["protection"]["gap"]["reason"].as_str() {
-            Some(reason) => !fits(vm) && reason.contains("no other node could take it (node 2: "),
+            Some(reason) => !fits(vm) && reason.contains("no other host could take it (node 2: "),
             None => fits(vm),
         },
     );
@@ -93,7 +93,7 @@ fn two_hosts_and_a_witness_restart_by_priority_what_fits() {
         run(&cluster, 2, "cluster what-if --lose b")
             .ends_with(Exit::NotFound)
             .stderr
-            .contains("no node or zone \"b\"")
+            .contains("no host or zone \"b\"")
     );
 
     cluster.kill(&[1]);

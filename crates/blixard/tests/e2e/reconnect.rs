@@ -145,7 +145,7 @@ fn followed_log_resumes_through_another_node_without_loss_or_repetition() {
 
     // The node that stores the log dies, and restarts.
     cluster.kill(&[3]);
-    followed.wait_for_error("node 3, which has vm web, is unreachable");
+    followed.wait_for_error("node 3, which has VM web, is unreachable");
     cluster.spawn(3);
     cluster.wait_complete();
     write_to_console(&cluster, 1, "written after node 3 was dead\n");
@@ -182,7 +182,7 @@ fn followed_logs_and_consoles_wait_for_an_unreachable_node() {
     let followed = FollowedLog::start(&cluster, 1, &["--tail", "1"]);
     let mut console = Session::start(&cluster.env, &["vm", "console", "web", "--addr", &registry]);
     followed
-        .wait_for_error("waiting for the log of VM web: node 2, which has vm web, is unreachable");
+        .wait_for_error("waiting for the log of VM web: node 2, which has VM web, is unreachable");
     console.sees("waiting for the console of VM web");
     cluster.spawn(2);
     followed.wait_for("ready");
@@ -243,9 +243,9 @@ fn consoles_survive_other_nodes_and_report_the_loss_of_their_own() {
     // The program retries for 30 seconds before it gives up, so this wait is longer than others.
     followed.ends_with(Exit::Unreachable);
     followed.wait_for_error(&format!(
-        "no node returned the rest within 30s: node {host}, which has vm web, is unreachable"
+        "no host returned the rest within 30s: node {host}, which has VM web, is unreachable"
     ));
-    followed.wait_for_error("start the node that has the vm again");
+    followed.wait_for_error("start the VM's host again");
     console.sees("the console of VM web was closed");
     console.sees(&format!("node {host}"));
     console.ends_with(Exit::Unreachable);

@@ -206,7 +206,7 @@ fn connections_switch_between_relay_and_direct_path_without_a_break() {
     followed.assert_no_errors();
     cluster.set_firewall(3, Firewall::NoUdp);
     for end in [
-        "and 3 reach each other through a relay or other nodes alone",
+        "and 3 reach each other through a relay or other hosts only",
         "and 3 reach each other directly",
     ] {
         eventually(end, || {

@@ -131,7 +131,7 @@ fn a_vm_and_its_volume_outlive_their_host() {
     });
     let findings = guest.cluster.run(3, &["doctor"]).stdout;
     assert!(
-        !findings.contains("belongs to no VM of this node"),
+        !findings.contains("belongs to no VM of this host"),
         "{findings}"
     );
     guest
@@ -142,7 +142,7 @@ fn a_vm_and_its_volume_outlive_their_host() {
         guest
             .run("vm status db")
             .stdout
-            .contains("node 2: whole, has all data")
+            .contains("node 2: in sync, has all data")
             .then_some(())
     });
     eventually("the copy of the snapshot", || {

@@ -21,7 +21,7 @@ impl From<ClusterFault> for Fault {
     fn from(fault: ClusterFault) -> Self {
         match fault {
             ClusterFault::IsStarting => {
-                let problem = "this node is not part of a cluster yet";
+                let problem = "this host is not part of a cluster yet";
                 Self::new(FaultKind::Unavailable, problem)
             }
             ClusterFault::NoLeader => {
@@ -46,7 +46,7 @@ impl From<ClusterFault> for Fault {
                 Self::with_code(FaultKind::Conflict, ErrorCode::Unavailable, problem)
             }
             ClusterFault::NoneElected { seconds } => {
-                let problem = format!("no other node was elected within {seconds} s");
+                let problem = format!("no other host was elected within {seconds} s");
                 Self::new(FaultKind::Unavailable, problem).then("see `blixard cluster status`")
             }
             ClusterFault::OtherElected { leader, wanted } => {
@@ -55,12 +55,12 @@ impl From<ClusterFault> for Fault {
                     .with_hint("run the command again")
             }
             ClusterFault::NewestLogIsOnUnknownNode => {
-                let problem = "the node with the most up-to-date log is unknown to this node";
+                let problem = "the host with the most up-to-date log is unknown to this host";
                 Self::new(FaultKind::Unavailable, problem)
-                    .with_hint("ask another node, with --addr")
+                    .with_hint("ask another host, with --addr")
             }
             ClusterFault::NewestLogHasMoved => {
-                let problem = "another node now has the most up-to-date log";
+                let problem = "another host now has the most up-to-date log";
                 Self::new(FaultKind::Unavailable, problem).then("try again")
             }
         }

@@ -28,7 +28,7 @@ impl From<CopiesFault> for Fault {
     fn from(fault: CopiesFault) -> Self {
         match fault {
             CopiesFault::NeedsUpgrade(vm) => {
-                let problem = "a recovery needs release 0.5.0 on all nodes";
+                let problem = "a recovery needs release 0.5.0 on all hosts";
                 let next_step = format!("upgrade them, or run `blixard vm failover {vm}`");
                 Self::with_code(FaultKind::Conflict, ErrorCode::NeedsUpgrade, problem)
                     .then(next_step)
@@ -68,8 +68,8 @@ impl From<CopiesFault> for Fault {
                     .with_hint("restore the backup as a new VM, with --name")
             }
             CopiesFault::OwnNodeIsSilent(vm) => {
-                let problem = format!("the node of VM {vm} does not answer");
-                let next_step = format!("start that node, or run `blixard vm recover {vm}`");
+                let problem = format!("the host of VM {vm} does not answer");
+                let next_step = format!("start that host, or run `blixard vm recover {vm}`");
                 Self::with_code(FaultKind::Conflict, ErrorCode::Unavailable, problem)
                     .then(next_step)
             }

@@ -85,11 +85,11 @@ impl From<DefinitionFault> for Fault {
                     node
                 );
                 Self::about_hosts(FaultKind::Unavailable, problem)
-                    .then("start that node, or fail the VM over")
+                    .then("start that host, or fail the VM over")
             }
             DefinitionFault::UpdateContinues(vm) => {
                 let problem = format!(
-                    "the update of VM {vm} continues, and ends when its node has removed the old \
+                    "the update of VM {vm} continues, and ends when its host has removed the old \
                      root disk"
                 );
                 let next_step = format!("see `blixard vm show {vm}`");

@@ -16,7 +16,7 @@ impl From<FailoverFault> for Fault {
     fn from(fault: FailoverFault) -> Self {
         match fault {
             FailoverFault::Diskless(vm) => {
-                let problem = format!("VM {vm} has no disk of which a node could have a replica");
+                let problem = format!("VM {vm} has no disk of which a host could have a replica");
                 let next_step = format!("see `blixard vm show {vm}`");
                 Self::new(FaultKind::Conflict, problem).with_hint(next_step)
             }
@@ -31,7 +31,7 @@ impl From<FailoverFault> for Fault {
             }
             FailoverFault::Impossible { reason } => Self::new(FaultKind::Conflict, reason),
             FailoverFault::NodeOrZoneNotFound { name } => {
-                let problem = format!("there is no node or zone {name:?}");
+                let problem = format!("there is no host or zone {name:?}");
                 Self::new(FaultKind::NotFound, problem).then("`blixard cluster status` lists them")
             }
         }

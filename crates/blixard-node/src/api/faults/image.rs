@@ -44,7 +44,7 @@ impl From<ImageFault> for Fault {
                 Self::new(FaultKind::NotFound, problem).with_hint(next_step)
             }
             ImageFault::HoldersAreSilent(image) => {
-                let problem = format!("no node that holds image {image} is reachable");
+                let problem = format!("no host that holds image {image} is reachable");
                 Self::new(FaultKind::Unavailable, problem)
             }
             ImageFault::OfferNotFound { reason } => {
@@ -52,7 +52,7 @@ impl From<ImageFault> for Fault {
                 Self::new(FaultKind::NotFound, problem).then("send its content to POST /v1/blobs")
             }
             ImageFault::UploadNotFound(blob) => {
-                let problem = format!("blob {} is not on this node", blob.short());
+                let problem = format!("blob {} is not on this host", blob.short());
                 Self::new(FaultKind::NotFound, problem)
                     .then("upload it again (unused uploads are kept for an hour)")
             }
@@ -69,7 +69,7 @@ impl From<ImageFault> for Fault {
             ImageFault::OnWitness(node) => {
                 let problem = text!("{node} is a witness, which holds no images", node);
                 Self::about_hosts(FaultKind::Conflict, problem)
-                    .then("ask another node, with --addr")
+                    .then("ask another host, with --addr")
             }
             ImageFault::Unusable { part, reason } => {
                 let problem = format!("the {part} cannot be used: {reason}");
@@ -104,8 +104,7 @@ impl From<ImageFault> for Fault {
             }
             ImageFault::UnreadableChunkIndex(image) => {
                 let problem = format!(
-                    "the index of the chunks of image {image} cannot be read, here or on a node \
-                     that holds it"
+                    "the index of the chunks of image {image} cannot be read, here or on a host that holds it"
                 );
                 Self::new(FaultKind::Unavailable, problem)
             }
@@ -133,7 +132,7 @@ impl From<PullError> for Fault {
                 Self::with_code(FaultKind::Conflict, ErrorCode::LimitReached, error)
                     .then("wait until one is complete")
             }
-            PullError::NotSharing => Self::new(FaultKind::Conflict, error).then("use another node"),
+            PullError::NotSharing => Self::new(FaultKind::Conflict, error).then("use another host"),
             PullError::KnownAs(_) | PullError::Failed(_) => Self::new(FaultKind::Conflict, error),
         }
     }

@@ -25,7 +25,7 @@ impl From<MemberFault> for Fault {
                 Self::about_hosts(FaultKind::Unavailable, problem)
             }
             MemberFault::IsQueriedNode(node) => {
-                let problem = text!("{node} is the queried node itself", node);
+                let problem = text!("{node} is the queried host itself", node);
                 Self::about_hosts(FaultKind::Conflict, problem).then("name another one")
             }
             MemberFault::SilentAfterPing { seconds } => {

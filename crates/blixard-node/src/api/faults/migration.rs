@@ -16,7 +16,7 @@ impl From<MigrationFault> for Fault {
     fn from(fault: MigrationFault) -> Self {
         match fault {
             MigrationFault::Unplaced(vm) => {
-                let problem = format!("VM {vm} cannot move: it has no node");
+                let problem = format!("VM {vm} cannot move: it has no host");
                 let next_step = format!("see `blixard vm explain {vm}`");
                 Self::new(FaultKind::Conflict, problem).with_hint(next_step)
             }
@@ -30,7 +30,7 @@ impl From<MigrationFault> for Fault {
                 Self::new(FaultKind::Conflict, problem).with_hint(next_step)
             }
             MigrationFault::NothingToCancel(vm) => {
-                let problem = format!("VM {vm} has no move that can be cancelled");
+                let problem = format!("VM {vm} has no migration that can be cancelled");
                 let next_step = format!("see `blixard vm show {vm}`");
                 Self::new(FaultKind::Conflict, problem).with_hint(next_step)
             }

@@ -31,7 +31,7 @@ impl From<NetworkFault> for Fault {
                     .with_hint("run `blixard net connect` on one machine at a time")
             }
             NetworkFault::SessionIsElsewhere => {
-                let problem = "the session has not joined through this node";
+                let problem = "the session has not joined through this host";
                 Self::new(FaultKind::Conflict, problem).with_hint("run `blixard net connect` again")
             }
             NetworkFault::UnrecordedEndOfRole => {

@@ -37,7 +37,7 @@ impl From<SharingFault> for Fault {
                     .with_hint("see `blixard share list`")
             }
             SharingFault::ListingNotFound(listing) => {
-                let problem = format!("listing {} is not on this node", listing.short());
+                let problem = format!("listing {} is not on this host", listing.short());
                 Self::new(FaultKind::NotFound, problem)
                     .then("upload it again (unused uploads are kept for an hour)")
             }

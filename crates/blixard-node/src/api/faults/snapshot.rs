@@ -16,7 +16,7 @@ impl From<SnapshotFault> for Fault {
             SnapshotFault::OwnNodeIsSilent { node, vm } => {
                 let problem = text!("{node} does not answer, and has the disk of VM {vm}", node);
                 let next_step = format!(
-                    "start that node, run `blixard vm recover {vm}`, or restore a backup as a new \
+                    "start that host, run `blixard vm recover {vm}`, or restore a backup as a new \
                      VM, with --name"
                 );
                 Self::from_text(FaultKind::Conflict, ErrorCode::Unavailable, problem)

@@ -41,9 +41,9 @@ impl From<TeamFault> for Fault {
                 Self::new(FaultKind::NotFound, problem).with_hint("run `blixard login` again")
             }
             TeamFault::LoginLimitReached => {
-                let problem = "this node runs too many logins";
+                let problem = "this host runs too many logins";
                 Self::with_code(FaultKind::Conflict, ErrorCode::LimitReached, problem)
-                    .then("try again in a minute, or use another node")
+                    .then("try again in a minute, or use another host")
             }
             TeamFault::FlowNotBegun => {
                 let problem = "this browser has not begun it, or too long ago";
@@ -80,7 +80,7 @@ pub(crate) fn of_device_client(error: LoginError) -> Fault {
 pub(crate) fn of_new_provider(error: LoginError) -> Fault {
     match error {
         LoginError::Unreachable(_) => of_login(error).with_hint(
-            "check that the nodes reach this URL; if they do not trust its certificate, add \
+            "check that the hosts reach this URL; if they do not trust its certificate, add \
              --ca-file",
         ),
         _ => of_login(error),

@@ -49,8 +49,8 @@ impl From<TransferFault> for Fault {
                 Self::new(FaultKind::BadRequest, problem).with_hint(next_step)
             }
             TransferFault::OwnPeer => {
-                let problem = "a node cannot be its own peer";
-                Self::new(FaultKind::Conflict, problem).then("name another node, or none")
+                let problem = "a host cannot be its own peer";
+                Self::new(FaultKind::Conflict, problem).then("name another host, or none")
             }
         }
     }

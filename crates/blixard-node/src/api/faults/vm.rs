@@ -53,7 +53,7 @@ impl From<VmFault> for Fault {
                 Self::with_code(FaultKind::NotFound, ErrorCode::VmNotFound, problem)
             }
             VmFault::Deleted => {
-                let problem = "the vm was deleted";
+                let problem = "the VM was deleted";
                 Self::with_code(FaultKind::NotFound, ErrorCode::VmNotFound, problem)
             }
             VmFault::UnknownWithoutLeader { node, vm } => {
@@ -64,16 +64,16 @@ impl From<VmFault> for Fault {
                 Self::about_hosts(FaultKind::NoLeader, problem)
             }
             VmFault::NoExplanationWithoutLeader => {
-                let problem = "the leader is unreachable, so the states of the nodes are unknown";
+                let problem = "the leader is unreachable, so the states of the hosts are unknown";
                 Self::new(FaultKind::NoLeader, problem).then("try again")
             }
             VmFault::Unplaced(vm) => {
-                let problem = format!("vm {vm} is not placed on a node yet");
+                let problem = format!("VM {vm} is not placed on a host yet");
                 let next_step = format!("see `blixard vm explain {vm}`");
                 Self::new(FaultKind::Conflict, problem).then(next_step)
             }
             VmFault::OwnNodeIsSilent { node, vm, reason } => {
-                let problem = text!("{node}, which has vm {vm}, is unreachable: {reason}", node);
+                let problem = text!("{node}, which has VM {vm}, is unreachable: {reason}", node);
                 Self::about_hosts(FaultKind::Unavailable, problem)
             }
             VmFault::SuspendingNodeIsSilent { node, vm } => {
@@ -86,7 +86,7 @@ impl From<VmFault> for Fault {
                     .then(next_step)
             }
             VmFault::NotRunning { vm } => {
-                let problem = format!("vm {vm} does not run");
+                let problem = format!("VM {vm} does not run");
                 let next_step = format!("`blixard vm start {vm}` starts it");
                 Self::with_code(FaultKind::Conflict, ErrorCode::NotRunning, problem).then(next_step)
             }
@@ -96,11 +96,11 @@ impl From<VmFault> for Fault {
                     .then(next_step)
             }
             VmFault::GuestFailed { vm, reason } => {
-                let problem = format!("vm {vm}: {reason}");
+                let problem = format!("VM {vm}: {reason}");
                 Self::new(FaultKind::Conflict, problem)
             }
             VmFault::NotRunningForConsole => {
-                let problem = "the vm does not run, so it has no console";
+                let problem = "the VM does not run, so it has no console";
                 Self::with_code(FaultKind::Conflict, ErrorCode::NotRunning, problem)
                     .then("`blixard vm logs` shows what it printed")
             }
@@ -109,21 +109,21 @@ impl From<VmFault> for Fault {
                 Self::new(FaultKind::Conflict, problem).then("open another one")
             }
             VmFault::LogNotFound => {
-                let problem = "the vm has not run yet, so there is no log";
+                let problem = "the VM has not run yet, so there is no log";
                 Self::new(FaultKind::NotFound, problem).with_hint("start the VM")
             }
             VmFault::NoLogin(vm) => {
-                let problem = format!("vm {vm} was created with --no-login");
+                let problem = format!("VM {vm} was created with --no-login");
                 let next_step = format!("log in with a key of your own, as USER@{vm}");
                 Self::new(FaultKind::Conflict, problem).then(next_step)
             }
             VmFault::TunnelLimitReached { limit } => {
-                let problem = format!("a node has reached its limit of {limit} tunnels");
+                let problem = format!("a host has reached its limit of {limit} tunnels");
                 Self::with_code(FaultKind::Conflict, ErrorCode::LimitReached, problem)
                     .then("close some")
             }
             VmFault::OpenFileLimitReached { tunnels } => {
-                let problem = format!("a node has reached its limit of {tunnels} tunnels");
+                let problem = format!("a host has reached its limit of {tunnels} tunnels");
                 Self::with_code(FaultKind::Conflict, ErrorCode::LimitReached, problem)
                     .then("close some, or raise the node's limit of open files")
             }

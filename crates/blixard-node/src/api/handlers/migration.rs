@@ -183,10 +183,9 @@ fn notes(definition: &VmDefinition, plan: &MigrationPlan) -> Vec<String> {
     let mut notes = Vec::new();
     if plan.mode == MigrationMode::Live {
         let connections = if definition.card().is_private() {
-            "its connections to the outside, and to ports of its own host, end, and the others \
-             continue"
+            "the guest loses its connections to the outside and to ports of its old host, and keeps all others"
         } else {
-            "its connections in the user-mode network end"
+            "the guest loses its connections in the user-mode network"
         };
         notes.push(connections.to_owned());
     }
@@ -194,7 +193,7 @@ fn notes(definition: &VmDefinition, plan: &MigrationPlan) -> Vec<String> {
     let ports: Vec<String> = definition.ports().map(ToString::to_string).collect();
     if !ports.is_empty() {
         notes.push(format!(
-            "the ports {} move from the host of node {} to that of node {}",
+            "the ports {} move from node {} to node {}",
             ports.join(", "),
             plan.from,
             plan.to

@@ -72,7 +72,7 @@ pub(crate) async fn replicas(server: &Server, id: DiskId) -> Vec<ReplicaView> {
                 view.bytes_at_risk = Some(0);
             }
             Some(point) => view.age_ms = point.map(|point| clock::now().since_ms(point.at)),
-            None => view.delay = Some("its node does not answer".to_owned()),
+            None => view.delay = Some("its host does not answer".to_owned()),
         }
         view
     }));

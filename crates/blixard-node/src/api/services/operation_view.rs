@@ -97,7 +97,7 @@ fn describe(state: &State, operation: &Operation) -> (OperationKind, String) {
         OperationSteps::Migration(migration) => (
             OperationKind::Migration,
             format!(
-                "move of {vm} from node {} to node {}",
+                "migration of {vm} from node {} to node {}",
                 migration.from.node, migration.to
             ),
         ),
@@ -210,10 +210,10 @@ fn step_of(operation: &Operation) -> String {
         OperationSteps::Download(_) => "downloading",
         OperationSteps::VmImport(import) if import.is_created => "filling the volumes",
         OperationSteps::VmImport(_) => "waiting for the disks from its client",
-        OperationSteps::Drain(_) => "emptying the node",
+        OperationSteps::Drain(_) => "emptying the host",
         OperationSteps::Rebalance(rebalance) => {
             let begun = rebalance.total.saturating_sub(rebalance.remaining.len());
-            return format!("{begun} of {} moves have begun", rebalance.total);
+            return format!("{begun} of {} migrations have begun", rebalance.total);
         }
         OperationSteps::Detach(detach) if detach.is_forced => "taking it from the guest",
         OperationSteps::Detach(_) => "waiting until the guest has released it",

@@ -323,14 +323,14 @@ fn reason_of_phase(
         return Some(format!("no failover: {obstacle}"));
     }
     if state.awaits_failover(vm) {
-        return Some("its node was removed, and it waits for a failover".to_owned());
+        return Some("its host was removed, and it waits for a failover".to_owned());
     }
     if phase == VmPhase::Pending {
         return waits.map(|waits| waits.text);
     }
     if phase != vm.phase() {
         let cause = if state.runs_under_lease(vm) {
-            "a guest with HA pauses while its node reaches no majority"
+            "a guest with HA pauses while its host reaches no majority"
         } else {
             "there is no leader to record the change"
         };
@@ -634,7 +634,7 @@ fn refusals_text(verdicts: &[NodeVerdict]) -> String {
             .iter()
             .map(|verdict| format!("node {}: {}", verdict.node, verdict.verdict));
         return format!(
-            "no node can run it: {}",
+            "no host can run it: {}",
             words.collect::<Vec<_>>().join("; ")
         );
     }
@@ -650,7 +650,7 @@ fn refusals_text(verdicts: &[NodeVerdict]) -> String {
         .iter()
         .map(|(kind, count)| format!("{kind} ({count})"));
     format!(
-        "none of {} nodes can run it: {}",
+        "none of {} hosts can run it: {}",
         verdicts.len(),
         words.collect::<Vec<_>>().join("; ")
     )

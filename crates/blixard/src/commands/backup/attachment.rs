@@ -165,13 +165,13 @@ impl Detach {
         let is_waiting = |view: &AttachmentView| view.state == AttachmentState::Detaching;
         let ids = output::list(&points);
         let read = async || client.attachments(vm).await;
-        let text = match wait_for_attachments(read, is_waiting, "its node keeps trying").await {
+        let text = match wait_for_attachments(read, is_waiting, "its host keeps trying").await {
             Err(error) if error.is::<internal::Failure>() => return Err(error),
             _ if points.is_empty() => format!("VM {vm} has nothing attached\n"),
             Ok(_) => format!("VM {vm} no longer has {ids}\n"),
             Err(unreachable) => {
                 output::note(&format!("warning: {}", output::sentence(unreachable)));
-                format!("VM {vm} loses {ids} when its node is back\n")
+                format!("VM {vm} loses {ids} when its host is back\n")
             }
         };
         let detached = serde_json::json!({ "detached": points });

@@ -80,7 +80,9 @@ The exit code is 13 if a backup is damaged.")]
   blixard backup restore db --restart               while db runs
   blixard backup restore 6a1f0c9d2e4b8a37
   blixard backup restore db --name db-yesterday     as a copy beside db
-  blixard backup restore db --name db2 --take-over  when the host of db is lost")]
+  blixard backup restore db --name db2 --take-over  start db2, and stop db
+
+If the host of a VM is lost, use `blixard vm recover`: the VM keeps its address and ports.")]
     Restore(Restore),
     /// Attach a backup or snapshot to a running guest as read-only disks, to restore single files.
     #[command(after_help = "Examples:

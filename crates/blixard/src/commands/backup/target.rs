@@ -186,7 +186,7 @@ async fn add(client: &Client, arguments: Add) -> anyhow::Result<()> {
     let mut target = access.target(&location)?;
     if !target.location.starts_with('/') && target.access_key_id.is_none() {
         bail!(Failure::usage(
-            "the path of a folder must be absolute, because the nodes write to it"
+            "the path of a folder must be absolute, because the hosts write to it"
         ));
     }
     // This finds a cluster that is unreachable or too old before a key file exists.

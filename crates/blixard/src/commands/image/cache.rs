@@ -137,7 +137,7 @@ pub(super) async fn verify(
     };
     if holders.is_empty() {
         // A node with a damaged copy no longer counts as a holder.
-        let text = format!("no node has a complete copy of image {name}");
+        let text = format!("no host has a complete copy of image {name}");
         bail!(Failure::new(Exit::Damaged, text).next_step(IMPORT_AGAIN));
     }
 
@@ -183,9 +183,9 @@ fn verdict(view: &VerificationView) -> (&'static str, String) {
         VerifiedState::Failed => ("failed", view.failure.clone().unwrap_or_default()),
         VerifiedState::Damaged if view.refetched => (
             "damaged",
-            "it is fetched again from another node".to_owned(),
+            "it is fetched again from another host".to_owned(),
         ),
-        VerifiedState::Damaged => ("damaged", "no other node has it".to_owned()),
+        VerifiedState::Damaged => ("damaged", "no other host has it".to_owned()),
     }
 }
 
@@ -211,7 +211,7 @@ fn ensure_intact(name: &ImageName, views: &[VerificationView]) -> anyhow::Result
     let lost: Vec<NodeId> = lost.map(|view| view.node).collect();
     if !lost.is_empty() {
         let text = format!(
-            "the copy of image {name} on {} is damaged, and no other node has it",
+            "the copy of image {name} on {} is damaged, and no other host has it",
             hosts::mention_all(lost)
         );
         bail!(Failure::new(Exit::Damaged, text).next_step(IMPORT_AGAIN));
@@ -265,7 +265,7 @@ mod tests {
         assert!(ensure_intact(&name, &[sound.clone(), replaced.clone()]).is_ok());
         let lost = ensure_intact(&name, std::slice::from_ref(&damaged)).expect_err("it is lost");
         assert_eq!(exit_of(&lost), Exit::Damaged);
-        assert!(lost.to_string().contains("no other node has it"), "{lost}");
+        assert!(lost.to_string().contains("no other host has it"), "{lost}");
         let unread = VerificationView {
             state: VerifiedState::Failed,
             failure: Some("the disk".into()),
@@ -284,7 +284,7 @@ mod tests {
             rows[1..],
             [
                 "1 sound 1 MiB -",
-                "2 damaged 1 MiB it is fetched again from another node"
+                "2 damaged 1 MiB it is fetched again from another host"
             ]
         );
     }

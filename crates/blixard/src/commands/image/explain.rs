@@ -56,7 +56,7 @@ fn copies(
         let wait_reason = view
             .silent
             .as_deref()
-            .unwrap_or("the node has not begun yet");
+            .unwrap_or("the host has not begun yet");
 
         if let Some(queued) = queued {
             copies.push(queued_copy(image, view.node, queued, wanted));
@@ -96,7 +96,7 @@ fn copies(
 
 fn held_copy(image: &ImageView, node: NodeId, caches: &[NodeCacheView]) -> Copy {
     let why = if image.unreachable.contains(&node) {
-        "the node does not answer: no other node can fetch it from there".to_owned()
+        "the host does not answer: no other host can fetch it from there".to_owned()
     } else {
         why_cached(image, node, caches).unwrap_or_default()
     };
@@ -129,7 +129,7 @@ fn purpose(image: &ImageView, node: NodeId, priority: &str, wanted: u8) -> Strin
             None => "ahead of need".to_owned(),
         },
         "guest" => "a guest there reads it".to_owned(),
-        "vm" => "a vm there waits for it".to_owned(),
+        "vm" => "a VM there waits for it".to_owned(),
         "operator" => "requested there".to_owned(),
         _ => format!("{wanted} copies are to be kept"),
     }
@@ -173,7 +173,7 @@ fn text(copies: &[Copy]) -> String {
         ]);
     }
     if copies.is_empty() {
-        "no node holds it, and none fetches it\n".to_owned()
+        "no host has it, and no host is fetching it\n".to_owned()
     } else {
         table.render()
     }
@@ -286,14 +286,14 @@ mod tests {
                 (
                     2,
                     "held",
-                    "the node does not answer: no other node can fetch it from there"
+                    "the host does not answer: no other host can fetch it from there"
                 ),
                 (3, "wanted", "2 copies are to be kept; it is down"),
-                (4, "running", "a vm there waits for it; from nodes 1"),
+                (4, "running", "a VM there waits for it; from nodes 1"),
                 (
                     5,
                     "wanted",
-                    "2 copies are to be kept; the node has not begun yet"
+                    "2 copies are to be kept; the host has not begun yet"
                 ),
                 (
                     6,
@@ -308,10 +308,10 @@ mod tests {
                 (
                     8,
                     "ahead",
-                    "ahead of need: often started at site fra; the node has not begun yet"
+                    "ahead of need: often started at site fra; the host has not begun yet"
                 ),
             ]
         );
-        assert!(text(&[]).contains("no node holds it"));
+        assert!(text(&[]).contains("no host has it"));
     }
 }

@@ -91,7 +91,7 @@ async fn connect(
 
         let reason = output::clean(&format!("{:#}", anyhow::Error::from(error)));
         if reason != last_reason {
-            output::note(&format!("waiting for a node: {reason}"));
+            output::note(&format!("waiting for a host: {reason}"));
         }
         tokio::time::sleep(wait).await;
         wait = RETRY_WAIT_MAX.min(wait * 2);

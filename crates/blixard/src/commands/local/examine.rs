@@ -58,7 +58,7 @@ pub(in crate::commands) async fn check_host(
         "`systemctl start blixard` starts it, or `blixard node`; its log says why it ended";
     let mut findings = vec![Finding::failure(
         "node",
-        format!("no node answers: {error:#}"),
+        format!("no host answers: {error:#}"),
         advice,
     )];
     findings.extend(

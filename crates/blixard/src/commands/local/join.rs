@@ -83,18 +83,18 @@ fn outcome(config: &NodeConfig, plan: &JoinPlan) -> Result<String, Failure> {
         return match (reachable, plan.asked.len()) {
             (0, 1..) => {
                 let message = format!(
-                    "this host is a member of cluster {cluster}, and no other node answers"
+                    "this host is a member of cluster {cluster}, and no other host answers"
                 );
                 Err(Failure::new(Exit::Unreachable, message)
                     .next_step("--explain shows each attempt"))
             }
             (reachable, all) => Ok(format!(
-                "this host is a member of cluster {cluster}: `blixard node` reconnects; {reachable} of {all} other nodes answer"
+                "this host is a member of cluster {cluster}: `blixard node` reconnects; {reachable} of {all} other hosts answer"
             )),
         };
     }
     if plan.findings.is_empty() {
-        let message = "no node to join is named: `blixard node` would create a new cluster";
+        let message = "no host to join is named: `blixard node` would create a new cluster";
         return Err(Failure::usage(message).next_step("give --join TICKET or --peers HOST:PORT"));
     }
     for asked in &plan.asked {
@@ -107,13 +107,13 @@ fn outcome(config: &NodeConfig, plan: &JoinPlan) -> Result<String, Failure> {
         if let Some(refusal) = &asked.refusal {
             return Err(Failure::new(
                 Exit::JoinRefused,
-                format!("the cluster would refuse this node: {refusal}"),
+                format!("the cluster would refuse this host: {refusal}"),
             ));
         }
     }
     let failure = Failure::new(
         Exit::Unreachable,
-        "no node of the cluster accepts new nodes now",
+        "no host of the cluster accepts new hosts now",
     );
     Err(failure.next_step("--explain shows each attempt; `blixard node` keeps trying"))
 }

@@ -104,7 +104,7 @@ impl<'a> Merge<'a> {
                 format!("there is no {} in the cluster", hosts::mention(node)),
             );
             return Err(failure
-                .next_step("`blixard cluster status` lists the nodes")
+                .next_step("`blixard cluster status` lists the hosts")
                 .into());
         }
 

@@ -103,7 +103,7 @@ pub(in crate::commands) async fn begin_restore(
 /// Describes the success of a restore.
 pub(in crate::commands) fn restored_text(vm: &VmName, source: &str, restart: bool) -> String {
     if restart {
-        return format!("VM {vm} has the disk of {source}; a guest that ran boots again");
+        return format!("VM {vm} has the disk of {source}; if the VM was running, it restarts");
     }
     format!("VM {vm} has the disk of {source}; `blixard vm start {vm}` starts it")
 }

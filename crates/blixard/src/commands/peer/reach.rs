@@ -179,7 +179,7 @@ pub(super) fn trace(view: &PathsView) -> String {
         table.row([&number, &round_trip, &hop.name]);
     }
     let direct = match view.hops.len() {
-        1 => "The connection is direct: no relay and no other node forwards packets.\n",
+        1 => "The connection is direct: no relay and no other host forwards packets.\n",
         _ => "",
     };
     table.render() + direct
@@ -245,7 +245,7 @@ mod tests {
             hops: view.hops[1..].to_vec(),
             ..view
         };
-        assert!(trace(&direct).contains("no relay and no other node"));
+        assert!(trace(&direct).contains("no relay and no other host"));
         assert_eq!(
             summary(3, &[1_000, 3_000]),
             "2 of 3 answered: min 1.0ms, avg 2.0ms, max 3.0ms"

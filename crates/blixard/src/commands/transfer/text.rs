@@ -76,8 +76,8 @@ pub(crate) fn table(views: &[NodeTransfersView]) -> Table {
             };
             let from = match (is_running, queued.sources) {
                 (false, _) => String::new(),
-                (true, 1) => "1 node".to_owned(),
-                (true, sources) => format!("{sources} nodes"),
+                (true, 1) => "1 host".to_owned(),
+                (true, sources) => format!("{sources} hosts"),
             };
             table.row([
                 &hosts::name(view.node),
@@ -262,7 +262,7 @@ pub(super) mod tests {
             .collect();
         assert_eq!(
             rows[1],
-            "1 big copy running 1 MiB 9 MiB 3 MiB 2 MiB/s 4s 1 node -"
+            "1 big copy running 1 MiB 9 MiB 3 MiB 2 MiB/s 4s 1 host -"
         );
         assert_eq!(rows[2], "3 - - unknown - - - - - - it is down");
         assert_eq!(queues(&views[1..2]), "no transfers\n");

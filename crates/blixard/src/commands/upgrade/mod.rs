@@ -191,7 +191,7 @@ fn text(plan: &Plan) -> String {
     } = plan;
     let mut facts = Table::of_pairs();
     let progress = if steps.is_empty() {
-        "all nodes run it".to_owned()
+        "all hosts run it".to_owned()
     } else {
         format!("{} to upgrade", steps.len())
     };
@@ -202,13 +202,13 @@ fn text(plan: &Plan) -> String {
         parts.push(table(steps));
         parts.push(format!(
             "On each host in this order, install Blixard {version} and restart its node.\n\
-             Go on to the next host when this command no longer lists the node.\n\
+             Go on to the next host when this command no longer lists the upgraded one.\n\
              With --apply, this command does that over ssh.\n"
         ));
         let vms = if steps.iter().all(|step| step.stalls_vms.is_empty()) {
-            "No vm stops: guests run on while the process of their node is replaced.\n"
+            "No VM stops: guests keep running while Blixard restarts on their host.\n"
         } else {
-            "The vms named above run before their image has arrived. They get disk errors if\n\
+            "The VMs named above run before their image has arrived. They get disk errors if\n\
              the restart takes longer than `lazy.patience_s`. To avoid that, wait for their\n\
              images: `blixard transfer list`. All other guests run on.\n"
         };
@@ -232,7 +232,7 @@ fn drain_advice(steps: &[Step]) -> Option<String> {
             output::list(names)
         ))
     });
-    let advice = "If a host has to reboot too, run `blixard host drain NODE` before, and\n`blixard host uncordon NODE` after.\n";
+    let advice = "If a host has to reboot too, run `blixard host drain HOST` before, and\n`blixard host uncordon HOST` after.\n";
     Some(staying.fold(advice.to_owned(), |text, line| text + &line))
 }
 

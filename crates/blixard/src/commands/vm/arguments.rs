@@ -136,7 +136,7 @@ The exit code is that of the command, 128 + N if signal N ends it, or 255 if the
         visible_alias = "move",
         after_help = "Examples:
   blixard vm migrate web --to attic
-  blixard vm migrate web --dry-run          show the target host, the expected pause and what is interrupted
+  blixard vm migrate web --dry-run          show the host, the expected pause and the effects
   blixard vm migrate web --to attic --cold  between hosts that differ too much
 
 Ctrl-C cancels the migration, and the guest keeps running on its current host."

@@ -10,7 +10,7 @@ use crate::failure::Failure;
 #[derive(Debug, Clone, Default, PartialEq, Args)]
 pub(super) struct Cards {
     /// Connect the VM to the network of all guests (private), or to a NAT of its own (user). Default: private. The name
-    /// of a LAN adds a network card in that LAN. May be repeated; the VM is disconnected from the LANs that are not
+    /// of a LAN adds a card in that LAN. May be repeated; the VM leaves the LANs that are not
     /// named.
     #[arg(long = "net", value_name = "NETWORK")]
     networks: Vec<Network>,

@@ -104,11 +104,11 @@ pub(crate) fn greeting(name: &VmName) -> String {
 pub(crate) async fn closed(client: &Client, name: &VmName) -> Failure {
     let found = tokio::time::timeout(REASON_TIMEOUT, why_closed(client, name)).await;
     let (exit, why) =
-        found.unwrap_or_else(|_| (Exit::Unreachable, "the vm's state is unknown".to_owned()));
+        found.unwrap_or_else(|_| (Exit::Unreachable, "the VM's state is unknown".to_owned()));
     let next_step = match exit {
         Exit::NotFound => "`blixard events` shows what happened to it".to_owned(),
         _ => format!(
-            "`blixard vm console {name}` opens it again while the vm runs, `blixard vm logs {name}` shows its output"
+            "`blixard vm console {name}` opens it again while the VM runs, `blixard vm logs {name}` shows its output"
         ),
     };
     Failure::new(exit, format!("the console of VM {name} was closed: {why}")).next_step(next_step)
@@ -124,14 +124,14 @@ async fn why_closed(client: &Client, name: &VmName) -> (Exit, String) {
                     let place = text::on_node(&view);
                     return (
                         Exit::Unreachable,
-                        format!("the connection was lost; the vm runs{place}"),
+                        format!("the connection was lost; the VM runs{place}"),
                     );
                 }
             }
             Ok(view) => {
                 return (
                     Exit::Unreachable,
-                    format!("the vm is {}", text::progress(&view, None)),
+                    format!("the VM is {}", text::progress(&view, None)),
                 );
             }
             Err(ClientError::Fault(fault)) if fault.kind == FaultKind::NotFound => {
@@ -141,7 +141,7 @@ async fn why_closed(client: &Client, name: &VmName) -> (Exit, String) {
                 let error = anyhow::Error::from(error);
                 return (
                     Exit::Unreachable,
-                    format!("the vm's state is unknown ({error:#})"),
+                    format!("the VM's state is unknown ({error:#})"),
                 );
             }
         }

@@ -23,13 +23,13 @@ pub(super) fn text(view: &ExplainView, all: bool) -> String {
 
     let place = match view.node {
         Some(node) => format!("VM {} is on {}", view.vm, hosts::mention(node)),
-        None => format!("VM {} is on no node yet", view.vm),
+        None => format!("VM {} is on no host yet", view.vm),
     };
-    let counts = format!("{} of {} nodes fit", fitting.len(), view.verdicts.len());
+    let counts = format!("{} of {} hosts fit", fitting.len(), view.verdicts.len());
     let mut head = format!("{}: {counts}\n", output::clean(&place));
     if let Some(obstacle) = &view.obstacle {
         head.push_str(&format!(
-            "its node is lost, and it cannot fail over: {}\n",
+            "its host is lost, and it cannot fail over: {}\n",
             output::sentence(obstacle)
         ));
     }
@@ -80,9 +80,9 @@ fn summary(excluded: &[&VerdictView]) -> String {
     let mut table = Table::new(&["EXCLUDED", "WHY", "HOSTS"]);
     for (reason, nodes) in reasons {
         let count = if nodes.len() == 1 {
-            "1 node".to_owned()
+            "1 host".to_owned()
         } else {
-            format!("{} nodes", nodes.len())
+            format!("{} hosts", nodes.len())
         };
         table.row([&count, &output::sentence(reason), &examples(&nodes)]);
     }
@@ -145,7 +145,7 @@ mod tests {
         ]);
         assert_eq!(
             text(&view, false),
-            "VM web is on no node yet: 2 of 3 nodes fit\n\n\
+            "VM web is on no host yet: 2 of 3 hosts fit\n\n\
              HOST  FITS  WHY\n3     yes   choice 1\n2     yes   choice 2\n1     no    too little memory, 10 free\n"
         );
     }
@@ -165,7 +165,7 @@ mod tests {
         };
         assert_eq!(
             text(&placed, false),
-            "VM web is on node 100: 7 of 100 nodes fit\n\n\
+            "VM web is on node 100: 7 of 100 hosts fit\n\n\
              HOST  FITS  WHY\n\
              100   yes   choice 1\n\
              99    yes   choice 2\n\
@@ -174,9 +174,9 @@ mod tests {
              96    yes   choice 5\n\
              and 2 more that fit (`--all` shows them)\n\n\
              EXCLUDED  WHY                       HOSTS\n\
-             60 nodes  too little memory         1, 2, 3, 4 and 56 more\n\
-             32 nodes  label zone=a is required  61, 62, 63, 64 and 28 more\n\
-             1 node    not reachable             93\n"
+             60 hosts  too little memory         1, 2, 3, 4 and 56 more\n\
+             32 hosts  label zone=a is required  61, 62, 63, 64 and 28 more\n\
+             1 host    not reachable             93\n"
         );
         assert_eq!(text(&placed, true).lines().count(), 103);
     }
@@ -192,7 +192,7 @@ mod tests {
             false,
         );
         assert!(
-            text.starts_with("VM web is on no node yet: 0 of 40 nodes fit\n\nEXCLUDED"),
+            text.starts_with("VM web is on no host yet: 0 of 40 hosts fit\n\nEXCLUDED"),
             "{text}"
         );
     }

@@ -104,7 +104,7 @@ impl<'a> LogReader<'a> {
         );
         let log = match reopened.await {
             Ok(log) if log.vm != self.log.vm => {
-                return Err(ended(name, "another vm now has this name"));
+                return Err(ended(name, "another VM now has this name"));
             }
             Ok(log) => log,
             Err(ClientError::Fault(fault)) if fault.kind == FaultKind::NotFound => {
@@ -114,10 +114,10 @@ impl<'a> LogReader<'a> {
             Err(error) => {
                 let why = output::clean(&format!("{:#}", anyhow::Error::from(error)));
                 let message = format!(
-                    "lost the log of VM {name}, and no node returned the rest within {RETRY_TIMEOUT:?}: {why}"
+                    "lost the log of VM {name}, and no host returned the rest within {RETRY_TIMEOUT:?}: {why}"
                 );
-                let next_step = "start the node that has the vm again: the guest may still run, and its log then continues; \
-                                 `blixard cluster status` shows which nodes answer";
+                let next_step = "start the VM's host again: the guest may still run, and its log then continues; \
+                                 `blixard cluster status` shows which hosts answer";
                 return Err(Failure::new(Exit::Unreachable, message)
                     .next_step(next_step)
                     .into());

@@ -68,7 +68,7 @@ impl MigrateArgs {
             let answer = serde_json::json!({ "cancelled": name });
             return self.output.show(
                 &answer,
-                |_| format!("the move of VM {name} is cancelled\n"),
+                |_| format!("the migration of VM {name} is cancelled\n"),
                 |_| vec![name],
             );
         }
@@ -133,7 +133,7 @@ impl Moved {
         };
         let disks = (*disk_mib > 0).then(|| {
             format!(
-                "{} copies what the guest has written to {}",
+                "{} receives the data of the disks (size: {})",
                 hosts::mention(to),
                 output::mebibytes(*disk_mib)
             )

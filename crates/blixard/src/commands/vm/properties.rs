@@ -305,7 +305,7 @@ impl Edits<'_> {
 fn cpu_model(text: &str) -> Result<blixard_core::CpuModel, String> {
     if let Ok(count) = text.trim().parse::<u32>() {
         return Err(format!(
-            "--cpu selects a model, such as host; write --vcpus {count} for the number of processors"
+            "--cpu selects a model, such as host; write --vcpus {count} for the number of CPUs"
         ));
     }
     text.parse()

@@ -227,7 +227,7 @@ fn describe(view: &VmRecoveryView) -> String {
     let problem = output::sentence(problem);
     let mut text = format!("VM {name} cannot start: {problem}.\n\n");
     if view.copies.is_empty() {
-        return text + "No node and no target has a copy.\n";
+        return text + "No host and no backup target has a copy.\n";
     }
 
     let mut table = Table::new(&["#", "COPY", "WHERE", "HAS", "WOULD LOSE"]);

@@ -144,7 +144,7 @@ pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
             let age = age_of(client, &vm, &name).await?;
             confirmation
                 .ask(&format!(
-                    "This takes back what VM {vm} has written in the last {age}. Restore?"
+                    "This discards what VM {vm} has written in the last {age}. Restore?"
                 ))
                 .await?;
             let mut request = SnapshotRestore::new(vm.clone(), name.clone());

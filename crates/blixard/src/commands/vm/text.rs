@@ -143,8 +143,8 @@ fn transfer_text(transfer: &TransferView) -> String {
     let mut text = format!("{} % of {}", percent, output::bytes(*bytes_total));
     match sources {
         0 => {}
-        1 => text.push_str(" from 1 node"),
-        many => text.push_str(&format!(" from {many} nodes")),
+        1 => text.push_str(" from 1 host"),
+        many => text.push_str(&format!(" from {many} hosts")),
     }
     if let Some(failure) = failure {
         text.push_str(&format!(" (last attempt: {})", output::sentence(failure)));
@@ -479,7 +479,7 @@ fn limits_text(confinement: &ConfinementView) -> String {
     match (confinement.memory_mib, confinement.processors) {
         (Some(memory_mib), Some(processors)) => {
             format!(
-                "memory {}, {processors} processors",
+                "memory {}, {processors} CPUs",
                 output::mebibytes(memory_mib)
             )
         }
@@ -642,7 +642,7 @@ pub(crate) mod tests {
             confinement_text(&full),
             "own user 2100000007, no capabilities, no new privileges, system call filter"
         );
-        assert_eq!(limits_text(&full), "memory 512 MiB, 3 processors");
+        assert_eq!(limits_text(&full), "memory 512 MiB, 3 CPUs");
         let capabilities = vec!["net_bind_service".to_owned()];
         let open = PrivilegesView {
             user: 1000,
@@ -687,7 +687,7 @@ pub(crate) mod tests {
         };
         assert_eq!(
             progress(&fetching(transfer.clone()), Some(40 << 20)),
-            "preparing on node 2, image 25 % of 2 GiB from 2 nodes, 40 MiB/s"
+            "preparing on node 2, image 25 % of 2 GiB from 2 hosts, 40 MiB/s"
         );
         let failed = TransferView {
             sources: 0,
@@ -704,7 +704,7 @@ pub(crate) mod tests {
             sources: 1,
             failure: None,
         };
-        assert!(progress(&fetching(nothing), None).contains("0 % of 0 B from 1 node"));
+        assert!(progress(&fetching(nothing), None).contains("0 % of 0 B from 1 host"));
     }
 
     #[test]

@@ -69,7 +69,7 @@ pub(crate) async fn with_status_line(
     let interrupted = interrupt::listen()?;
     let name = &wait.name;
     let line = StatusLine::start();
-    line.set(&format!("VM {name}: no node has reported its state yet"));
+    line.set(&format!("VM {name}: no host has reported its state yet"));
 
     let mut rate = Rate::default();
     let waiting = wait.run(

@@ -75,7 +75,7 @@ fn a_replaced_disk_a_deleted_vm_and_a_dropped_replica_come_back() {
     bench.ok("trash empty");
 
     bench.ok("vm start db");
-    bench.await_output("vm status db", "node 2: whole");
+    bench.await_output("vm status db", "node 2: in sync");
     bench.ok("vm set db --replicas 0");
     assert!(bench.await_trash(&["dropped"])[0]["expires_at"].is_u64());
     assert!(
@@ -161,7 +161,7 @@ fn the_trash_makes_way_for_guests_but_keeps_what_no_user_has_deleted() {
     });
     let findings = bench.cluster.run(1, &["doctor"]).stdout;
     assert!(
-        findings.contains("belongs to no VM of this node"),
+        findings.contains("belongs to no VM of this host"),
         "{findings}"
     );
 

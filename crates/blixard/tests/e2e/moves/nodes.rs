@@ -127,7 +127,7 @@ fn a_drain_survives_its_leader_and_a_rebalancing_refills_the_node() {
             .line("cluster rebalance --dry-run")
             .succeeds()
             .stdout
-            .contains("no move would improve")
+            .contains("no migration would improve")
     );
 
     cluster.run(4, &["cluster", "leave", "--drain"]).succeeds();
@@ -182,7 +182,7 @@ fn a_rebalancing_outlasts_its_client_and_its_leader() {
     cluster.wait_complete();
 
     let waited = cluster.line(&format!("operation wait {id}")).succeeds();
-    assert_eq!(waited.stderr.matches("done: move of VM").count(), 2);
+    assert_eq!(waited.stderr.matches("done: migration of VM").count(), 2);
     assert_eq!(nodes_of_vms(&cluster), [1, 2, 3]);
 }
 

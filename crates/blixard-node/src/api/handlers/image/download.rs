@@ -68,7 +68,7 @@ pub(crate) async fn begin(
             .read(|state| state.nodes.get(&me).is_some_and(Node::is_witness));
         if is_witness {
             let text = format!("node {me} is a witness, and passes no secret of a URL on");
-            return Err(failure(ErrorCode::DownloadFailed, text).then("ask another node"));
+            return Err(failure(ErrorCode::DownloadFailed, text).then("ask another host"));
         }
         server.inner.downloads.secrets().insert(id, request);
     }
@@ -205,7 +205,7 @@ pub(crate) async fn carry_out(
     show(
         runner,
         id,
-        "other downloads of its node come first",
+        "other downloads of its host come first",
         0,
         None,
     );
@@ -257,7 +257,7 @@ async fn fetch(
     let mut source = download.source.clone();
     let mut checksum = download.checksum.clone();
     if download.has_secret {
-        let lost = "its node has restarted, and no longer has the secret of the URL: begin again";
+        let lost = "its host has restarted, and no longer has the secret of the URL: begin again";
         let request = server.inner.downloads.secrets().get(&id).cloned();
         let request = request.ok_or_else(|| failure(ErrorCode::DownloadFailed, lost))?;
         source = request.source;

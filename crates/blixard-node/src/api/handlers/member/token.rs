@@ -77,7 +77,7 @@ pub(crate) async fn create(
     }
     let cluster = server.inner.raft.read(|state| state.cluster);
     let cluster =
-        cluster.ok_or_else(|| Fault::not_found("this node is not part of a cluster yet"))?;
+        cluster.ok_or_else(|| Fault::not_found("this host is not part of a cluster yet"))?;
     let peers = server.addresses(TICKET_PEERS_MAX);
     let ticket = Ticket {
         cluster,

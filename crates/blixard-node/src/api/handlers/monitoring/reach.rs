@@ -129,7 +129,7 @@ fn between(server: &Server, peer: EndpointId) -> Vec<HopView> {
     for key in transport.between(peer).into_iter().flatten() {
         let name = server.inner.raft.read(|state| match state.node_of(&key) {
             Some(node) => format!("node {}", node.id),
-            None => "a removed node".to_owned(),
+            None => "a removed host".to_owned(),
         });
         let round_trip = traffic.peers.get(&key).and_then(|with| with.round_trip);
         hops.push(HopView {

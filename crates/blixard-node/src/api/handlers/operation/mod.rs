@@ -202,7 +202,7 @@ async fn progress(
         None => raft.read(|state| Some(state.vms.get(&operation.vm_id()?)?.placement?.node)),
     };
     let Some(node) = node else {
-        return OperationProgress::new("waiting until the VM has a node");
+        return OperationProgress::new("waiting until the VM has a host");
     };
     let Some(answer) = progress_at(server, client, node, operation.id).await else {
         let mut silent = OperationProgress::new(format!("node {node} does not answer"));

@@ -273,7 +273,7 @@ async fn carry_out(
             Some(Cancelled::Wanted(priority)) => {
                 let reason = match priority {
                     Priority::Guest => "a guest there reads it",
-                    Priority::Vm => "a vm there waits for it",
+                    Priority::Vm => "a VM there waits for it",
                     Priority::Operator | Priority::Copy => "the cluster keeps a copy there",
                     Priority::Prefetch => "the cluster prefetches a copy there",
                 };
