@@ -41,19 +41,22 @@ const CLOSE_STEPS: usize = 5;
 /// context.
 #[derive(Debug, Args)]
 pub(crate) struct NodeAddress {
-    /// Ask the node at this address.
+    /// Connect to the host at this address.
     ///
-    /// It is HOST:PORT, a registry file, a ticket, an endpoint id or dns:NAME. Without it, the first of these counts:
-    /// --context, BLIXARD_NODE_ADDR, BLIXARD_CONTEXT, BLIXARD_KEY, the current context, the nodes that you started on this host.
+    /// The address is HOST:PORT, a registry file, a ticket, an endpoint id or dns:NAME. Without this flag, the first of
+    /// these that is set applies:
+    /// --context, BLIXARD_NODE_ADDR, BLIXARD_CONTEXT, BLIXARD_KEY, the current context, a `blixard node` that you
+    /// started on this host.
     #[arg(id = ADDR, long, global = true, value_name = "NODE")]
     address: Option<String>,
-    /// Ask the cluster of this context, from `blixard context list`.
+    /// Use the cluster of this context, from `blixard context list`.
     #[arg(id = CONTEXT, long, global = true, value_name = "NAME", conflicts_with = ADDR)]
     context: Option<ContextName>,
     /// Work in this project.
     ///
-    /// Without it, the first of these counts: BLIXARD_PROJECT, the project of the context, the only project of your key.
-    /// Otherwise, names are in the project default, and lists have all your projects.
+    /// Without this flag, the first of these that is set applies: BLIXARD_PROJECT, the project of the context, the only
+    /// project of your key.
+    /// If none is set, names refer to the project `default`, and lists show all your projects.
     #[arg(id = PROJECT, long, global = true, value_name = "NAME", hide_short_help = true)]
     project: Option<ProjectName>,
     /// True if the command prints for people, and so needs the names of the hosts.
@@ -360,7 +363,7 @@ fn variable(name: &str) -> Option<String> {
 pub(crate) fn key_ticket() -> anyhow::Result<Option<KeyTicket>> {
     let invalid = |error| {
         let failure = Failure::usage(format!("{KEY_VARIABLE}: {error}"));
-        failure.next_step("set it to the whole word that `blixard client create` has printed")
+        failure.next_step("set it to the complete API key that `blixard client create` has printed")
     };
     let ticket = variable(KEY_VARIABLE).map(|text| text.parse().map_err(invalid));
     Ok(ticket.transpose()?)
@@ -378,7 +381,7 @@ pub(crate) fn client_key() -> anyhow::Result<SecretKey> {
 fn with_context(error: anyhow::Error, context: Option<ContextName>) -> anyhow::Error {
     match (exit_of(&error), context) {
         (Exit::Unreachable | Exit::Refused, Some(name)) => {
-            error.context(format!("ask the nodes of context {name}"))
+            error.context(format!("ask the hosts of context {name}"))
         }
         _ => error,
     }
@@ -479,16 +482,16 @@ async fn resolve_node(
         Err(error) => {
             let next_step = match target {
                 Target::HostPort(_) => {
-                    "check that the node runs, and that the port is that of its --bind"
+                    "check that `blixard node` runs there, and that the port is that of its --bind"
                 }
                 Target::Domain(_) => {
                     "check the DNS records of this name, and that a name server answers"
                 }
                 Target::Registry(_) => {
-                    "a node writes this file into its data directory when it starts"
+                    "`blixard node` writes this file into its data directory when it starts"
                 }
                 Target::Ticket(_) | Target::Endpoint(_) => {
-                    "name the node by HOST:PORT or by its registry file"
+                    "name the host by HOST:PORT or by its registry file"
                 }
             };
             Err(Failure::new(Exit::Unreachable, format!("{error:#}"))
@@ -508,11 +511,11 @@ async fn local_nodes(user: &UserState) -> anyhow::Result<Vec<PeerAddress>> {
             .map(async |(path, registry)| is_running(registry).await.then_some((path, registry))),
     );
     let running: Vec<_> = running.await.into_iter().flatten().collect();
-    let choose = "name a node with --addr HOST:PORT or BLIXARD_NODE_ADDR, also by a registry file, a ticket or an endpoint id; \
-                  `blixard context add` saves nodes under a name";
+    let choose = "name a host with --addr HOST:PORT or BLIXARD_NODE_ADDR, also by a registry file, a ticket or an endpoint id; \
+                  `blixard context add` saves hosts under a name";
     let Some((_, first)) = running.first() else {
         let failure = match known.as_slice() {
-            [] => Failure::usage("no node is named, and you have started none on this host")
+            [] => Failure::usage("no host is named, and you have not started `blixard node` here")
                 .next_step(choose),
             known => {
                 let paths = known
@@ -521,10 +524,10 @@ async fn local_nodes(user: &UserState) -> anyhow::Result<Vec<PeerAddress>> {
                     .collect::<Vec<_>>()
                     .join(", ");
                 let message = format!(
-                    "no node is named, and no node that you started on this host runs ({paths})"
+                    "no host is named, and no node that you started on this host runs ({paths})"
                 );
                 Failure::new(Exit::Unreachable, message)
-                    .next_step("start one again, or name another node with --addr")
+                    .next_step("start one again, or name another host with --addr")
             }
         };
         return Err(failure.into());
@@ -539,7 +542,7 @@ async fn local_nodes(user: &UserState) -> anyhow::Result<Vec<PeerAddress>> {
             .collect::<Vec<_>>()
             .join(", ");
         let message =
-            format!("no node is named, and nodes of several clusters run on this host ({paths})");
+            format!("no host is named, and nodes of several clusters run on this host ({paths})");
         return Err(Failure::usage(message)
             .next_step("choose one with --addr and its registry file")
             .into());
