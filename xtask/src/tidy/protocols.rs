@@ -1,4 +1,4 @@
-//! Compares `docs/protocols.md` with the code: protocols, headers, sections of a snapshot, and requests between members
+//! Compares `docs/internals/protocols.md` with the code: protocols, headers, sections of a snapshot, and requests between members
 //! with their roles. Each must be in both, so that the page is enough for another implementation.
 //!
 //! Requests of the control API are left to `docs/openapi.json`, which the program generates.
@@ -9,7 +9,7 @@ use super::tree::Tree;
 use anyhow::Result;
 use std::collections::{BTreeMap, BTreeSet};
 
-const PAGE: &str = "docs/protocols.md";
+const PAGE: &str = "docs/internals/protocols.md";
 /// Crate whose headers are private between the dashboard's pages and their server.
 const DASHBOARD: &str = "crates/blixard-ui/";
 const HEADER_PREFIX: &str = "x-blixard-";

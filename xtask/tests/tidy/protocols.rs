@@ -1,11 +1,11 @@
-//! Plants differences between `docs/protocols.md` and the code.
+//! Plants differences between `docs/internals/protocols.md` and the code.
 
 use super::findings;
 
 /// A page of protocols with one item of each kind, and the code that defines them.
 const PROTOCOLS: [(&str, &str); 5] = [
     (
-        "docs/protocols.md",
+        "docs/internals/protocols.md",
         "| protocol | callers |\n|---|---|\n| `blixard/api/1` | clients |\n\n\
          | section | content |\n|---|---|\n| `level` | `u8` |\n\n\
          | request | role | answer |\n|---|---|---|\n| `GET /clock` | | time |\n\
@@ -68,11 +68,11 @@ fn protocols_page_and_code_have_the_same_items() {
         };
         assert_eq!(
             undocumented.message,
-            format!("add the {item} to docs/protocols.md")
+            format!("add the {item} to docs/internals/protocols.md")
         );
         assert_eq!(
             (outdated.file.as_str(), outdated.rule),
-            ("docs/protocols.md", "protocols")
+            ("docs/internals/protocols.md", "protocols")
         );
     }
 }

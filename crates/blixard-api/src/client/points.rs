@@ -112,7 +112,7 @@ impl Client {
             .await
     }
 
-    /// Returns the parts of a VM's disk or volume that differ from its image, in the frames that `docs/protocols.md` describes.
+    /// Returns the parts of a VM's disk or volume that differ from its image, in the frames that `docs/internals/protocols.md` describes.
     pub async fn export_disk(
         &self,
         vm: &VmName,

@@ -1,4 +1,4 @@
-//! Messages of the protocol for replicas. `docs/protocols.md` describes it.
+//! Messages of the protocol for replicas. `docs/internals/protocols.md` describes it.
 
 pub(crate) mod client;
 pub(crate) mod flow;
