@@ -110,10 +110,13 @@ fn write_source(source: &Path, program: &Path) -> Result<()> {
         if line.contains("decisions/") {
             summary += &subchapters(source, "docs/decisions")?;
         }
+        // The generated pages belong to the reference, whose last written page is the changelog.
+        if line.contains("CHANGELOG.md") {
+            summary += "- [Commands](commands/index.md)\n";
+            summary += &subchapters(source, "commands")?;
+            summary += "- [Routes of the API](routes.md)\n- [Types of the API](types.md)\n";
+        }
     }
-    summary += "- [Commands](commands/index.md)\n";
-    summary += &subchapters(source, "commands")?;
-    summary += "- [Routes of the API](routes.md)\n- [Types of the API](types.md)\n";
     fs::write(source.join("SUMMARY.md"), summary)?;
     fs::write(source.join("wide.css"), WIDE)?;
     Ok(fs::write(source.join("book.toml"), SETTINGS)?)
@@ -143,13 +146,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn summary_has_each_page_in_one_of_four_groups() {
+    fn summary_has_each_page_in_one_of_five_groups() {
         let docs = workspace_root().join("docs");
         let summary = fs::read_to_string(docs.join("SUMMARY.md")).unwrap();
         let groups = summary.lines().filter_map(|line| line.strip_prefix("# "));
         assert_eq!(
             Vec::from_iter(groups),
-            ["Manual", "Tutorial", "How-to", "Explanation", "Reference"]
+            [
+                "Manual",
+                "Tutorial",
+                "How-to",
+                "Explanation",
+                "Reference",
+                "For contributors"
+            ]
         );
         for entry in fs::read_dir(docs).unwrap() {
             let name = entry.unwrap().file_name().into_string().unwrap();
