@@ -1,5 +1,6 @@
 #!/bin/bash
-# Writes the files of a backup without Blixard. backups.md describes the format. Copy a bucket to a folder first.
+# Writes the files of a backup without Blixard. internals/backups.md describes the format.
+# Copy a bucket to a folder first.
 #
 # Usage: extract-backup.sh REPOSITORY BACKUP_ID NEW_FOLDER [KEY_FILE]
 set -euo pipefail

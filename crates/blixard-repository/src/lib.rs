@@ -1,6 +1,6 @@
 //! Stores points of VMs, for snapshots and for backups. All calls block.
 //!
-//! A repository is a folder or a path in an S3 bucket. `docs/backups.md` specifies its format:
+//! A repository is a folder or a path in an S3 bucket. `docs/internals/backups.md` specifies its format:
 //!
 //! ```text
 //! repository.json                  format, and a check of the key; only in a target

@@ -500,7 +500,7 @@ fn matches(pattern: &str, rule: &blixard_node::api::Rule) -> bool {
 fn documented_roles_match_the_routes() {
     let rules = blixard_node::api::rules();
     let read = |page| std::fs::read_to_string(root().join(page)).unwrap();
-    for page in ["docs/roles.md", "docs/security.md"] {
+    for page in ["docs/internals/teams.md", "docs/internals/security.md"] {
         let document = read(page);
         let routes = documented_routes(&document);
         assert!(!routes.is_empty(), "{page} has no table of routes");
@@ -511,7 +511,7 @@ fn documented_roles_match_the_routes() {
         }
     }
 
-    let document = read("docs/roles.md");
+    let document = read("docs/internals/teams.md");
     let exceptions = documented_routes(&document);
     let is_exception = |rule| exceptions.iter().any(|(pattern, _)| matches(pattern, rule));
     for rule in rules.iter().filter(|rule| !is_exception(rule)) {
@@ -525,7 +525,7 @@ fn documented_roles_match_the_routes() {
         assert_eq!(
             rule.least.to_string(),
             usual,
-            "docs/roles.md lacks {method} {path}"
+            "docs/internals/teams.md lacks {method} {path}"
         );
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! An index lists the chunks of one blob in order. Each entry has the length of the chunk, and either a fingerprint of
 //! its content or a mark that it contains only zeros. Chunks of two blobs with equal length and fingerprint are assumed
-//! to be equal. The assembled blob is verified before use: it must have the expected hash. `docs/images.md` describes
-//! the format.
+//! to be equal. The assembled blob is verified before use: it must have the expected hash.
+//! `docs/internals/images.md` describes the format.
 
 mod cut;
 

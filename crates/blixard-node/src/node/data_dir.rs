@@ -1,6 +1,6 @@
 //! Data directory: identity and cluster of this node, and the lock that excludes a second process.
 //!
-//! `docs/files.md` lists its files.
+//! `docs/internals/files.md` lists its files.
 
 use std::fs::{DirBuilder, File};
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};

@@ -1,5 +1,5 @@
-//! Checks docs/security.md and docs/files.md against the files of a node, its public HTTP endpoint, and the limits in
-//! the code.
+//! Checks docs/internals/security.md and docs/internals/files.md against the files of a node, its public HTTP
+//! endpoint, and the limits in the code.
 
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
@@ -55,8 +55,8 @@ fn open_files(folder: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Compares a table of docs/files.md with a folder. A row about a file that the test has not caused must have a name
-/// that the code contains.
+/// Compares a table of docs/internals/files.md with a folder. A row about a file that the test has not caused must
+/// have a name that the code contains.
 fn check_files(head: &str, folder: &Path, code: &str) {
     let row = |cells: Vec<String>| {
         (
@@ -64,8 +64,10 @@ fn check_files(head: &str, folder: &Path, code: &str) {
             word(&cells[1]).to_owned(),
         )
     };
-    let mut modes: BTreeMap<String, String> =
-        table("files.md", head).into_iter().map(row).collect();
+    let mut modes: BTreeMap<String, String> = table("internals/files.md", head)
+        .into_iter()
+        .map(row)
+        .collect();
     for entry in std::fs::read_dir(folder).unwrap().map(Result::unwrap) {
         let name = entry.file_name().into_string().unwrap();
         // A file that the node is replacing has another name for a moment.
@@ -74,7 +76,7 @@ fn check_files(head: &str, folder: &Path, code: &str) {
         };
         let mode = modes
             .remove(&name)
-            .unwrap_or_else(|| panic!("docs/files.md lacks {name} {head}"));
+            .unwrap_or_else(|| panic!("docs/internals/files.md lacks {name} {head}"));
         if mode != "by umask" {
             assert_eq!(
                 format!("{:o}", meta.mode() & 0o777),
@@ -222,7 +224,7 @@ fn documented_limits_are_those_in_the_code() {
         })
         .filter_map(|(name, value)| Some((name.split_once(':')?.0, value)))
         .collect();
-    let rows = table("security.md", "what");
+    let rows = table("internals/security.md", "what");
     assert!(rows.len() > 10, "{rows:?}");
     for row in rows {
         let names: Vec<&str> = row[2].split(", ").map(word).collect();

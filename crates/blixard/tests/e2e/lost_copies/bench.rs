@@ -161,12 +161,17 @@ impl Bench {
         let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/recovery.md");
         let page = fs::read_to_string(page).unwrap();
         let (_, section) = page.split_once(&format!("## {heading}\n")).unwrap();
-        let commands = section.split("```").nth(1).unwrap().trim();
-        if commands.contains(" rack ") {
+        let block = section.split("```").nth(1).unwrap();
+        // A block with output has a prompt before each command.
+        let commands: Vec<&str> = block
+            .lines()
+            .filter_map(|line| line.trim_start_matches("$ ").strip_prefix("blixard "))
+            .collect();
+        assert!(!commands.is_empty(), "no command under {heading}");
+        if commands.iter().any(|line| line.contains(" rack ")) {
             self.ok("host label 1 name=rack");
         }
-        for line in commands.lines() {
-            let line = line.strip_prefix("blixard ").unwrap();
+        for line in commands {
             let asks = line.starts_with("vm recover");
             let result = self.run(&format!("{line} {}", if asks { "--yes" } else { "" }));
             // `doctor` has exit codes for warnings and failures.
