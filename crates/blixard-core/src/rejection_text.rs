@@ -60,7 +60,7 @@ impl Rejection {
             .then("delete them, or use --force to give up their disks")
             // The advice in the message is older than the drain.
             .with_hint(text!(
-                "`blixard host drain {node:#}` or `blixard cluster leave --drain` moves them to other nodes",
+                "`blixard host drain {node:#}` migrates them to other hosts; if the host is dead, run `blixard vm recover --host {node:#}`",
                 node
             )),
             Self::NodeHasLastCopy { node, images } => conflict(text!("{node} holds the last copy of {images}", node))

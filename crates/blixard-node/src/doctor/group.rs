@@ -32,8 +32,18 @@ pub(crate) struct Group {
 }
 
 impl Group {
+    fn majority(&self) -> usize {
+        self.voters / 2 + 1
+    }
+
+    /// Returns true if enough voters answer for the cluster to accept changes.
+    pub(super) fn has_majority(&self) -> bool {
+        self.reachable
+            .is_some_and(|reachable| reachable >= self.majority())
+    }
+
     pub(super) fn findings(&self) -> Vec<Finding> {
-        let majority = self.voters / 2 + 1;
+        let majority = self.majority();
         let advice = "start the missing voters: `blixard cluster status --stale` names them";
         let quorum = match self.reachable {
             None => Finding::failure(

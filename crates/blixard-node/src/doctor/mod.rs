@@ -68,7 +68,14 @@ pub(crate) fn evaluate(facts: &Facts) -> Vec<Finding> {
     }));
     findings.extend(facts.net.clocks());
     findings.extend(facts.net.findings());
-    findings.extend(facts.net.peers.iter().map(Peer::finding));
+    let has_majority = facts.group.has_majority();
+    findings.extend(
+        facts
+            .net
+            .peers
+            .iter()
+            .map(|peer| peer.finding(has_majority)),
+    );
     findings.extend(facts.group.findings());
     findings.extend(
         facts

@@ -53,7 +53,8 @@ impl Peer {
             )
     }
 
-    pub(super) fn finding(&self) -> Finding {
+    /// Judges the connection. `has_majority` is true if the cluster accepts changes.
+    pub(super) fn finding(&self, has_majority: bool) -> Finding {
         let node = self.node;
         if let Some(why) = &self.silent {
             let says = format!("node {node} does not answer: {why}");
@@ -61,9 +62,13 @@ impl Peer {
                 let advice = "allow UDP between the two hosts, in both directions";
                 return Finding::failure("peer", format!("{says}; its TCP port answers"), advice);
             }
-            let advice = format!(
-                "check that it runs; if it is lost for good, run `blixard vm recover --host {node}`, and then `blixard host remove {node}`"
-            );
+            // Without a majority, the cluster refuses both a failover and a removal.
+            let if_lost = if has_majority {
+                format!("`blixard vm recover --host {node}`, and then `blixard host remove {node}`")
+            } else {
+                "`blixard cluster recover --dry-run`".to_owned()
+            };
+            let advice = format!("check that the host runs; if it is lost for good, run {if_lost}");
             return if self.votes {
                 Finding::failure("peer", says, advice)
             } else {
@@ -428,13 +433,13 @@ mod tests {
 
     #[test]
     fn the_finding_of_a_peer_has_its_path_and_the_reason_for_it() {
-        assert_eq!(peer(2).finding().says, "node 2: lan, 0.3 ms");
+        assert_eq!(peer(2).finding(true).says, "node 2: lan, 0.3 ms");
         let relayed = Peer {
             path: PathKind::Relay,
             reason: Some("no direct address of it is known".into()),
             ..peer(2)
         };
-        let found = relayed.finding();
+        let found = relayed.finding(true);
         assert_eq!(
             (found.severity, found.says.as_str()),
             (
@@ -446,21 +451,28 @@ mod tests {
             lost_permille: Some(50),
             ..peer(2)
         }
-        .finding();
+        .finding(true);
         assert!(
             lossy.severity == Warning && lossy.says.contains("5% of the packets"),
             "{lossy:?}"
         );
-        assert_eq!(silent(2, false).finding().severity, Failure);
+        assert_eq!(silent(2, false).finding(true).severity, Failure);
         assert_eq!(
             Peer {
                 votes: false,
                 ..silent(2, false)
             }
-            .finding()
+            .finding(true)
             .severity,
             Warning
         );
+    }
+
+    #[test]
+    fn only_a_cluster_with_a_majority_is_told_to_remove_a_host() {
+        let advice = |has_majority| silent(2, false).finding(has_majority).advice.unwrap();
+        assert!(advice(true).ends_with("`blixard host remove 2`"));
+        assert!(advice(false).ends_with("`blixard cluster recover --dry-run`"));
     }
 
     #[test]
