@@ -23,6 +23,16 @@ in_guest debian 'test ! -e /sys/firmware/efi && test "$(df --output=size -BG / |
 has_cleaned_up() { in_guest debian 'test -z "$(dpkg --audit)" && ! grep -qr Lock /etc/apt'; }
 eventually has_cleaned_up
 
+step "the web server of the README serves a copied file"
+echo 'A page' >README.md
+blixard vm cp README.md debian:/srv
+blixard vm exec debian -- systemd-run python3 -m http.server -d /srv 80
+"$PROGRAM" vm forward debian 8080:80 2>forward.log &
+forward=$!
+is_served() { bash -c "exec 3<>/dev/tcp/127.0.0.1/8080; printf 'GET /README.md HTTP/1.0\r\n\r\n' >&3; cat <&3" | grep -q 'A page'; }
+eventually is_served
+kill "$forward"
+
 step "a guest that suspends itself is woken"
 in_guest debian 'test "$(cat /sys/power/mem_sleep)" = "s2idle [deep]" && systemd-run --quiet sh -c "echo mem >/sys/power/state"'
 has_resumed() { in_guest debian 'dmesg | grep -q "PM: suspend exit"'; }
