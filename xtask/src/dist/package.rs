@@ -15,6 +15,9 @@ const DESCRIPTION: &str = "virtual machines on a cluster of Linux hosts anywhere
  a rack, at home behind a NAT, in several clouds. It is one program on each
  host; there is no VPN, no shared storage, no image registry and no control
  plane to host.";
+/// Folders of the manual, and the kinds of their files that a package has.
+const MANUAL_FOLDERS: [&str; 3] = ["docs", "docs/internals", "docs/pictures"];
+const MANUAL_ENDINGS: [&str; 2] = [".md", ".png"];
 /// Folders in which shells search for completions.
 const COMPLETIONS: &[(&str, &str)] = &[
     ("bash", "usr/share/bash-completion/completions/blixard"),
@@ -267,18 +270,14 @@ fn write_files(
         String::from_utf8(licences[1].clone())?.replace("@MIT@", &indented(&licences[0])?);
     tree.put("usr/share/doc/blixard/copyright", copyright, 0o644)?;
     tree.put("usr/share/doc/blixard/README.md", read("README.md")?, 0o644)?;
-    for page in fs::read_dir(source.join("docs"))? {
-        let page = page?.path();
-        if let Some(name) = page
-            .file_name()
-            .and_then(|name| name.to_str())
-            .filter(|name| name.ends_with(".md"))
-        {
-            tree.put(
-                &format!("usr/share/doc/blixard/docs/{name}"),
-                fs::read(&page)?,
-                0o644,
-            )?;
+    for folder in MANUAL_FOLDERS {
+        for file in fs::read_dir(source.join(folder))? {
+            let file = file?;
+            let name = file.file_name().to_string_lossy().into_owned();
+            if MANUAL_ENDINGS.iter().any(|ending| name.ends_with(ending)) {
+                let path = format!("usr/share/doc/blixard/{folder}/{name}");
+                tree.put(&path, fs::read(file.path())?, 0o644)?;
+            }
         }
     }
     tree.put_packed("usr/share/doc/blixard/CHANGELOG.md", read("CHANGELOG.md")?)?;

@@ -57,7 +57,7 @@ pub(super) fn read(domain: &Element) -> Result<ForeignVm, String> {
             "the kernel that it boots directly: its disk needs a boot loader",
         ),
         ("cpu/topology", TOPOLOGY),
-        ("cpu/model", "the model of its processors: --cpu sets one"),
+        ("cpu/model", "its CPU model: --cpu sets one"),
         ("cputune", "the pinning and limits of its processors"),
         ("memoryBacking/hugepages", HUGE_PAGES),
         ("commandline", "its extra arguments of QEMU"),

@@ -99,7 +99,7 @@ pub(super) fn read(text: &str) -> Result<ForeignVm, String> {
     for (key, what) in [
         ("parent", "its snapshots"),
         ("vmstate", "its saved memory: it boots anew"),
-        ("cpu", "the model of its processors: --cpu sets one"),
+        ("cpu", "its CPU model: --cpu sets one"),
         ("args", "its extra arguments of QEMU"),
         ("hookscript", "its hook script"),
         ("hugepages", HUGE_PAGES),

@@ -21,8 +21,8 @@ fn the_overview_tells_the_truth_in_an_outage() {
     let browser = Browser::open(&dashboard.link);
     let mut cluster = cluster.grown();
     browser.sees(".banner.good", "3 of 3 voters");
-    cluster.wait_for("vm show db", "whole");
-    cluster.wait_for("vm show cache", "whole");
+    cluster.wait_for("vm show db", "in sync");
+    cluster.wait_for("vm show cache", "in sync");
     cluster.wait_for("vm show web", "active");
 
     cluster.nodes.remove(0);
