@@ -165,7 +165,7 @@ fn a_connection_outlives_its_direct_path() {
     let mut lab = Lab::new().unwrap();
     let internet = lab.segment(Family::V4).unwrap();
     let hosts = [(); 2].map(|()| lab.host(internet, Link::default()).unwrap());
-    let [(caller_runtime, caller), (peer_runtime, peer)] = hosts.map(|it| open_on(&lab, it));
+    let [(caller_runtime, caller), (peer_runtime, peer)] = hosts.map(|host| open_on(&lab, host));
     peer.access().set_members([caller.id(), peer.id()]);
 
     let start_peer = async || {

@@ -98,7 +98,7 @@ pub(crate) fn change_availability(
 
             if holder.is_none() {
                 state.cancel_moves(
-                    |_, it| it.from.node == node || it.to == node,
+                    |_, migration| migration.from.node == node || migration.to == node,
                     "one of its nodes was fenced",
                 );
             }

@@ -62,7 +62,7 @@ fn running() -> Bench {
 
 fn count(bench: &Bench) -> usize {
     let attachments = bench.state.attachments_of(vm_id(1));
-    attachments.map_or(0, |it| it.points.len())
+    attachments.map_or(0, |attached| attached.points.len())
 }
 
 #[track_caller]

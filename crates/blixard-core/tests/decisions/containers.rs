@@ -132,7 +132,7 @@ fn a_successor_has_all_of_its_predecessor_but_the_root_disk() {
     let address = before.network.address(vm_id(1)).unwrap();
     assert_eq!(state.network.address(vm.id), Some(address));
     let mut events = state.history.events.iter();
-    assert!(!events.any(|it| matches!(it.what, EventKind::VmDeleted { .. })));
+    assert!(!events.any(|event| matches!(event.what, EventKind::VmDeleted { .. })));
 }
 
 #[test]
@@ -166,16 +166,16 @@ fn only_a_stopped_container_changes_to_another_container() {
         (refusal(running(), |_| {}), "first `blixard vm stop db`"),
         (refusal(updating(), |_| {}), "delet"),
         (
-            refusal(stopped(), |it| it.successor = None),
+            refusal(stopped(), |command| command.successor = None),
             "needs a new VM",
         ),
         (
-            refusal(stopped(), |it| it.successor = Some(vm_id(1))),
+            refusal(stopped(), |command| command.successor = Some(vm_id(1))),
             "exists already",
         ),
         (
-            refusal(stopped(), |it| {
-                it.definition.image = "image-2".parse().unwrap()
+            refusal(stopped(), |command| {
+                command.definition.image = "image-2".parse().unwrap()
             }),
             "only a container",
         ),

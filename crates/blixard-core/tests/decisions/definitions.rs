@@ -70,7 +70,7 @@ fn redefine(state: &mut State, fields: Value) -> Result<Vec<(String, Applies)>, 
     )? {
         Answer::Redefined { differences, .. } => Ok(differences
             .into_iter()
-            .map(|it| (it.property, it.applies))
+            .map(|difference| (difference.property, difference.applies))
             .collect()),
         other => panic!("{other:?}"),
     }

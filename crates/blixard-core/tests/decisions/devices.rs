@@ -27,7 +27,7 @@ pub(crate) fn define_usb(device: &str, node: NodeId) -> Change {
 /// Names a function of a card that has two.
 fn define_pci(device: &str, node: NodeId, function: u8) -> Change {
     let address = |function| format!("03:00.{function}").parse().unwrap();
-    let group = [0, 1].map(|it| (address(it), "10de:1c82".parse().unwrap()));
+    let group = [0, 1].map(|number| (address(number), "10de:1c82".parse().unwrap()));
     let mut definition = DeviceDefinition::new(name(device), node);
     definition.pci = Some(address(function));
     let device = Device::new(definition, group.into());
@@ -56,7 +56,7 @@ fn check_refused(outcome: Outcome, expected: &str) {
 }
 
 fn give(bench: &mut Bench, device: &str) -> Outcome {
-    bench.edit(|it| _ = it.hardware.devices.insert(name(device)))
+    bench.edit(|definition| _ = definition.hardware.devices.insert(name(device)))
 }
 
 fn create_with_stick(bench: &mut Bench, number: u8, vm: &str) -> Outcome {
@@ -69,7 +69,7 @@ fn create_with_stick(bench: &mut Bench, number: u8, vm: &str) -> Outcome {
 
 fn planned_nodes(bench: &Bench) -> Vec<NodeId> {
     let all = bench.state.nodes.keys().copied().collect();
-    Vec::from_iter(bench.state.schedule(&all).iter().map(|it| it.1))
+    Vec::from_iter(bench.state.schedule(&all).iter().map(|planned| planned.1))
 }
 
 #[test]

@@ -183,9 +183,9 @@ impl World {
                 .unwrap();
             let group = vm.split_once('/').map(|(_, group)| group.to_owned());
             world
-                .edit(number, |it| {
-                    it.placement.node = vm.contains('!').then_some(NodeId(node));
-                    it.placement.anti_affinity = group;
+                .edit(number, |definition| {
+                    definition.placement.node = vm.contains('!').then_some(NodeId(node));
+                    definition.placement.anti_affinity = group;
                 })
                 .unwrap();
         }
@@ -210,15 +210,15 @@ impl World {
 }
 
 fn text(plan: &[PlannedMigration]) -> Vec<String> {
-    let line = |it: &PlannedMigration| {
-        let to = it.to.map_or("stays".to_owned(), |to| format!("to {to}"));
-        let more = it
+    let line = |item: &PlannedMigration| {
+        let to = item.to.map_or("stays".to_owned(), |to| format!("to {to}"));
+        let more = item
             .mode
             .iter()
             .map(ToString::to_string)
-            .chain(it.reason.clone())
-            .chain(it.obstacle.clone().map(|it| it.reason));
-        more.fold(format!("{} {} {to}", it.kind, it.name), |line, more| {
+            .chain(item.reason.clone())
+            .chain(item.obstacle.clone().map(|obstacle| obstacle.reason));
+        more.fold(format!("{} {} {to}", item.kind, item.name), |line, more| {
             format!("{line}: {more}")
         })
     };
@@ -577,7 +577,10 @@ fn other_hardware_is_refused_with_the_way_out() {
                 Some(&run),
             )
         };
-        let reason = plan(false).err().map(|it| it.reason).unwrap_or_default();
+        let reason = plan(false)
+            .err()
+            .map(|obstacle| obstacle.reason)
+            .unwrap_or_default();
         assert!(
             reason.contains(expected) && reason.contains("--cold") != expected.is_empty(),
             "{reason}"

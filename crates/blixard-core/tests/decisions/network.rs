@@ -152,8 +152,14 @@ fn a_router_gets_the_addresses_of_its_rules_and_only_its_ports() {
     let [web, db, other] = [1, 2, 3].map(|number| state.network.address(vm_id(number)).unwrap());
 
     let [(first, routes), (second, _)] = [1, 2].map(|node| state.network_of(NodeId(node)).unwrap());
-    let ports = [&first, &second]
-        .map(|config| Vec::from_iter(config.ports.iter().map(|it| it.port.host_port)));
+    let ports = [&first, &second].map(|config| {
+        Vec::from_iter(
+            config
+                .ports
+                .iter()
+                .map(|published| published.port.host_port),
+        )
+    });
     assert_eq!(ports, [vec![80, 443, 7], vec![9]]);
     assert_eq!(
         routes.hosts,
@@ -322,7 +328,7 @@ fn a_client_keeps_its_address_and_needs_a_rule_for_an_isolated_vm() {
                 .grants
                 .iter()
                 .flatten()
-                .map(|it| &it.sources)
+                .map(|rule| &rule.sources)
         ),
         [&[address]]
     );

@@ -65,7 +65,17 @@ fn deliver(state: &mut State, name: &str) -> Vec<String> {
     }
     waiting
         .into_iter()
-        .map(|it| format!("{}{}", if it.resolved { "resolved: " } else { "" }, it.text))
+        .map(|notification| {
+            format!(
+                "{}{}",
+                if notification.resolved {
+                    "resolved: "
+                } else {
+                    ""
+                },
+                notification.text
+            )
+        })
         .collect()
 }
 

@@ -89,7 +89,11 @@ pub(crate) fn adapt(
         *by = Actor::Node(NodeId(1));
     }
     if least_role(change).is_none() || *change == OperationChange::Cancel {
-        *id = state.operations.running().next().map_or(*id, |it| it.id);
+        *id = state
+            .operations
+            .running()
+            .next()
+            .map_or(*id, |operation| operation.id);
     }
 }
 
@@ -420,12 +424,15 @@ fn a_rebalancing_makes_its_moves_at_its_pace() {
             .state
             .vms
             .values()
-            .map(|it| it.placement.unwrap().node.0),
+            .map(|vm| vm.placement.unwrap().node.0),
     );
     nodes.sort_unstable();
     assert_eq!(nodes, [1, 2, 3]);
     let parts = world.state.operations.ended();
-    assert_eq!(parts.filter(|it| it.parent == Some(OPERATION)).count(), 2);
+    assert_eq!(
+        parts.filter(|part| part.parent == Some(OPERATION)).count(),
+        2
+    );
 }
 
 #[test]
@@ -543,6 +550,12 @@ fn a_cancellation_ends_only_its_own_job() {
     let cancel = Change::Operation(OPERATION, OperationChange::Cancel);
     world.ask(cancel).unwrap();
     assert_eq!(world.failure(), Some(ErrorCode::Cancelled));
-    let running = Vec::from_iter(world.state.operations.running().map(|it| it.id));
+    let running = Vec::from_iter(
+        world
+            .state
+            .operations
+            .running()
+            .map(|operation| operation.id),
+    );
     assert_eq!(running, [id(2).into()]);
 }

@@ -133,7 +133,9 @@ impl Bench {
             self.report(Change::SetReplicas { group, nodes });
         }
         let replicas = self.state.storage.replicas.get(&DiskId::of_vm(vm_id(1)));
-        replicas.map_or(0, |all| all.values().filter(|it| it.is_wanted()).count())
+        replicas.map_or(0, |all| {
+            all.values().filter(|replica| replica.is_wanted()).count()
+        })
     }
 
     fn due_job(&mut self) -> Option<Job> {
@@ -469,7 +471,11 @@ fn a_schedule_of_snapshots_needs_a_retention_that_fits() {
         ("hourly:0", None),
     ] {
         let policy = text.parse::<SnapshotPolicy>().ok();
-        assert_eq!(policy.map(|it| it.to_string()).as_deref(), read, "{text}");
+        assert_eq!(
+            policy.map(|policy| policy.to_string()).as_deref(),
+            read,
+            "{text}"
+        );
     }
     for (text, fits) in [
         ("hourly:48", true),

@@ -67,7 +67,7 @@ fn disk() -> DiskId {
 fn moved() -> Bench {
     let mut bench = Bench::new();
     bench.ask(add(OWN, 2_000)).unwrap();
-    bench.edit(|it| it.pool = fast()).unwrap();
+    bench.edit(|definition| definition.pool = fast()).unwrap();
     bench.report(locate(OWN, disk(), fast()));
     bench
 }
@@ -81,31 +81,40 @@ fn check_refused(outcome: blixard_core::Outcome, expected: &str) {
 #[test]
 fn a_disk_moves_only_to_a_pool_of_its_host_that_has_room() {
     let mut bench = Bench::new();
-    check_refused(bench.edit(|it| it.pool = fast()), "no host has a pool");
+    check_refused(
+        bench.edit(|definition| definition.pool = fast()),
+        "no host has a pool",
+    );
     bench.ask(add(NodeId(2), 2_000)).unwrap();
-    check_refused(bench.edit(|it| it.pool = fast()), "has no pool fast");
+    check_refused(
+        bench.edit(|definition| definition.pool = fast()),
+        "has no pool fast",
+    );
     bench.ask(add(OWN, 1_000)).unwrap();
     check_refused(
-        bench.edit(|it| it.pool = fast()),
+        bench.edit(|definition| definition.pool = fast()),
         "needs 1024 MiB in pool fast, 1000 free",
     );
 
     bench.report(report(OWN, status(2_000, false)));
-    bench.edit(|it| it.pool = fast()).unwrap();
+    bench.edit(|definition| definition.pool = fast()).unwrap();
     assert_eq!(bench.state.reserved_in(OWN, &fast()), 1024);
     assert_eq!(bench.state.reserved_in(OWN, &PoolName::default()), 0);
     assert_eq!(bench.state.relocation_of(disk(), OWN).unwrap().to, fast());
 
     bench.report(locate(OWN, disk(), fast()));
     assert_eq!(bench.state.relocation_of(disk(), OWN), None);
-    check_refused(bench.edit(|it| it.disks[0].size.0 = 3_000), "in pool fast");
+    check_refused(
+        bench.edit(|definition| definition.disks[0].size.0 = 3_000),
+        "in pool fast",
+    );
 }
 
 #[test]
 fn replicas_go_only_to_hosts_with_the_pool() {
     let mut bench = moved();
     bench.ask(add(NodeId(3), 2_000)).unwrap();
-    bench.edit(|it| it.replicas = 2).unwrap();
+    bench.edit(|definition| definition.replicas = 2).unwrap();
 
     let all = bench.state.nodes.keys().copied().collect();
     let planned = bench.state.plan_replicas(&all, &all);
@@ -134,7 +143,9 @@ fn a_pool_with_a_disk_is_removed_only_by_force() {
     check_refused(bench.ask(remove(OWN, false)), "VM db");
 
     // The disk has yet to leave the pool.
-    bench.edit(|it| it.pool = PoolName::default()).unwrap();
+    bench
+        .edit(|definition| definition.pool = PoolName::default())
+        .unwrap();
     check_refused(bench.ask(remove(OWN, false)), "VM db");
     bench.report(locate(OWN, disk(), PoolName::default()));
     bench.ask(remove(OWN, false)).unwrap();

@@ -72,7 +72,7 @@ impl World {
                 .storage
                 .salvages
                 .values()
-                .map(|it| (it.at.node, DiskId::of_vm(it.vm)));
+                .map(|salvage| (salvage.at.node, DiskId::of_vm(salvage.vm)));
             for file in left.filter(|(node, disk)| self.state.replica(*disk, *node).is_none()) {
                 self.replicas.remove(&file);
             }
@@ -146,12 +146,9 @@ impl World {
         let answer = self.ask(Change::FailOver(Failover::new(id, from, to, UnixMs(1))))?;
         for disk in group.unwrap().disks {
             // The old node of a move turns its disks into the replica first.
-            let is_left = self
-                .state
-                .moves
-                .departures
-                .values()
-                .any(|it| it.at.node == to.node && it.disks.contains(&disk.id));
+            let is_left = self.state.moves.departures.values().any(|departure| {
+                departure.at.node == to.node && departure.disks.contains(&disk.id)
+            });
             self.expected.insert(
                 disk.id,
                 if is_left {
@@ -213,7 +210,8 @@ impl World {
             // Files of an earlier placement keep a guest from getting a new disk, as in `reconcile`.
             let mut departures = self.state.moves.departures.values();
             if !self.state.is_disk_made(id)
-                && departures.any(|it| it.at.node == node && it.disks.contains(&own))
+                && departures
+                    .any(|departure| departure.at.node == node && departure.disks.contains(&own))
             {
                 continue;
             }
@@ -232,12 +230,11 @@ impl World {
                 .unwrap();
             }
             let volumes = self.state.ready_volumes(id).map(|(disk, _)| disk);
-            for disk in
-                volumes
-                    .chain(Some(own).filter(|it| {
-                        id != vm_id(3) && !self.state.storage.promotions.contains_key(it)
-                    }))
-                    .collect::<Vec<_>>()
+            for disk in volumes
+                .chain(Some(own).filter(|disk| {
+                    id != vm_id(3) && !self.state.storage.promotions.contains_key(disk)
+                }))
+                .collect::<Vec<_>>()
             {
                 assert_eq!(
                     self.disks.get(&(node, disk)),
@@ -273,7 +270,7 @@ impl World {
                 let Some(promotion) = self
                     .state
                     .disk_group(id)
-                    .and_then(|it| self.state.promotion_of(&it))
+                    .and_then(|group| self.state.promotion_of(&group))
                 else {
                     return;
                 };
@@ -299,7 +296,7 @@ impl World {
                     .storage
                     .salvages
                     .get(&id)
-                    .filter(|it| it.saved.is_none())
+                    .filter(|salvage| salvage.saved.is_none())
                 else {
                     return;
                 };
@@ -308,7 +305,7 @@ impl World {
                         .storage
                         .volumes
                         .get(disk)
-                        .is_some_and(|it| it.node == Some(node))
+                        .is_some_and(|volume| volume.node == Some(node))
                 };
                 for file in salvage
                     .disks()
@@ -339,7 +336,7 @@ impl World {
         let Some(group) = self
             .state
             .disk_group(id)
-            .filter(|it| self.state.promotion_of(it).is_none())
+            .filter(|group| self.state.promotion_of(group).is_none())
         else {
             return;
         };
@@ -403,8 +400,8 @@ impl World {
                     self.state
                         .disk_group(own)
                         .into_iter()
-                        .flat_map(|it| it.disks)
-                        .map(|it| it.id),
+                        .flat_map(|group| group.disks)
+                        .map(|disk| disk.id),
                 );
                 MigrationStep::Commit {
                     point: disks.first().map(|_| (migration.id, UnixMs(3))),
@@ -419,7 +416,7 @@ impl World {
     }
 
     pub(crate) fn begin_move(&mut self, vm: u8, to: u64, is_live: bool) -> Outcome {
-        let Some(at) = self.state.vms.get(&vm_id(vm)).and_then(|it| it.placement) else {
+        let Some(at) = self.state.vms.get(&vm_id(vm)).and_then(|vm| vm.placement) else {
             return self.ask(Change::StartVm(vm_id(vm)));
         };
         let migration = Migration::new(self.promotion(NodeId(to)).id, at, NodeId(to), is_live);
@@ -456,7 +453,7 @@ impl World {
         self.state
             .replicas_of(&self.state.disk_group(id).unwrap())
             .into_iter()
-            .map(|(node, it)| (node.0, it))
+            .map(|(node, replica)| (node.0, replica))
             .collect()
     }
 
@@ -647,7 +644,7 @@ fn a_replica_that_falls_behind_is_announced_once() {
         .notifications
         .queue
         .iter()
-        .map(|it| it.text.as_str())
+        .map(|notification| notification.text.as_str())
         .collect();
     assert_eq!(
         texts,

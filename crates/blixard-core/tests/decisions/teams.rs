@@ -170,7 +170,7 @@ proptest! {
 
             let mut wanted = model;
             wanted[index] = vcpus;
-            let has_too_many = wanted.iter().filter(|it| **it > 0).count() > 3;
+            let has_too_many = wanted.iter().filter(|vcpus| **vcpus > 0).count() > 3;
             let is_too_large = vcpus > model[index] && wanted.iter().sum::<u32>() > limit;
 
             let fields = json!({ "name": format!("vm{index}.shop"), "vcpus": vcpus });

@@ -536,7 +536,7 @@ fn overlap_and_have_the_volumes(bench: &QemuBench) {
         std::fs::read_dir(format!("/proc/{pid}/fd"))
             .unwrap()
             .flat_map(|fd| fd.unwrap().path().read_link())
-            .any(|it| it == volume)
+            .any(|target| target == volume)
     };
     assert!(is_open() && driver.volume_mounts(&launch.vm, "0a").unwrap().is_none());
     driver.unplug_volume(&launch.vm, "0a").unwrap();
@@ -555,7 +555,10 @@ fn read_for_replica(
 ) -> (Vec<Piece>, bool) {
     let mut tracking = Tracking::new("replica2", mark.to_string());
     tracking.is_replica = true;
-    let volumes = launch.volumes.iter().map(|it| Some(it.serial.clone()));
+    let volumes = launch
+        .volumes
+        .iter()
+        .map(|volume| Some(volume.serial.clone()));
     for disk in volumes.chain([None]) {
         tracking.since.insert(disk, (mark - 1).to_string());
     }

@@ -90,7 +90,11 @@ fn read_only_and_outlives_its_server(bench: &QemuBench) {
     let has_folder = || {
         let descriptors = format!("/proc/{}/fd", hypervisor_pid(bench, vm));
         let mut links = std::fs::read_dir(descriptors).unwrap().flatten();
-        links.any(|fd| fd.path().read_link().is_ok_and(|it| it == folder.path()))
+        links.any(|fd| {
+            fd.path()
+                .read_link()
+                .is_ok_and(|target| target == folder.path())
+        })
     };
     driver.detach_served(vm, &["old".to_owned()]).unwrap();
     assert!(has_folder());

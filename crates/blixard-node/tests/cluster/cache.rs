@@ -119,7 +119,7 @@ async fn unused_images_with_other_copies_are_evicted() {
         why = views
             .iter()
             .flat_map(|view| &view.transfers)
-            .find_map(|it| it.failure.clone())
+            .find_map(|transfer| transfer.failure.clone())
             .unwrap_or_default();
         !why.is_empty()
     })
@@ -343,7 +343,7 @@ async fn partial_images_are_evicted_first_beginning_with_the_oldest() {
         until("enough content to arrive", async || {
             transfer_of(&client, 2, image)
                 .await
-                .is_some_and(|it| it.bytes_done >= (mib * MIB) as u64)
+                .is_some_and(|transfer| transfer.bytes_done >= (mib * MIB) as u64)
         })
         .await;
         client
@@ -375,7 +375,7 @@ async fn partial_images_are_evicted_first_beginning_with_the_oldest() {
     until("the younger transfer to continue", async || {
         bytes_done = transfer_of(&client, 2, &young)
             .await
-            .map_or(0, |it| it.bytes_done);
+            .map_or(0, |transfer| transfer.bytes_done);
         bytes_done > 0
     })
     .await;
@@ -410,7 +410,7 @@ async fn fetches_back_off_while_no_space_can_be_freed() {
     let failures = async || {
         transfer_of(&client, 2, &late)
             .await
-            .map_or(0, |it| it.failures)
+            .map_or(0, |transfer| transfer.failures)
     };
     until("five failed attempts", async || failures().await >= 5).await;
     // The retries wait at least half of 1, 2, 4 and 8 seconds.

@@ -73,7 +73,7 @@ async fn each_change_on_any_node_is_followed_by_a_notice() {
                     .await
                     .unwrap()
                     .iter()
-                    .any(|it| it.name == name)
+                    .any(|listed| listed.name == name)
             })
             .await;
     }
@@ -88,7 +88,7 @@ async fn each_change_on_any_node_is_followed_by_a_notice() {
         leader.transfers().await.unwrap()[1]
             .transfers
             .first()
-            .map_or(0, |it| it.bytes_done)
+            .map_or(0, |transfer| transfer.bytes_done)
     };
     for _ in 0..3 {
         let before = done().await;

@@ -10,8 +10,8 @@ async fn wait_for_findings(client: &Client, expected: &[&str]) {
         let findings = client.doctor(None).await.unwrap().findings;
         let texts: Vec<_> = findings
             .iter()
-            .filter(|it| it.about == "disks")
-            .map(|it| &it.says)
+            .filter(|finding| finding.about == "disks")
+            .map(|finding| &finding.says)
             .collect();
         texts.len() == expected.len()
             && texts

@@ -141,8 +141,10 @@ async fn prefetches_wait_for_other_transfers_and_are_dropped_for_their_space() {
     start_often(&client, &often).await;
     let is_prefetching = async || {
         let queued = transfer_of(&client, 2, &often).await;
-        queued.is_some_and(|it| {
-            it.priority == "prefetch" && it.state == QueuedState::Running && it.bytes_done > 0
+        queued.is_some_and(|transfer| {
+            transfer.priority == "prefetch"
+                && transfer.state == QueuedState::Running
+                && transfer.bytes_done > 0
         })
     };
     until("the prefetch to start", is_prefetching).await;

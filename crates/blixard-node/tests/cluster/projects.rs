@@ -568,7 +568,11 @@ async fn parallel_creations_keep_a_quota_when_the_leader_dies() {
     };
     let (early, late) = futures::join!(early, late);
 
-    let refused = early.into_iter().chain(late).filter(|it| *it).count();
+    let refused = early
+        .into_iter()
+        .chain(late)
+        .filter(|is_refused| *is_refused)
+        .count();
     assert_eq!(refused, 15);
     assert_eq!(clients[0].vms(false).await.unwrap().len(), 5);
 }

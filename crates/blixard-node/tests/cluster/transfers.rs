@@ -219,7 +219,7 @@ async fn a_requested_transfer_can_be_paused_resumed_and_cancelled_across_restart
     until("some content to arrive", async || {
         transfer_of(&client, 2)
             .await
-            .is_some_and(|it| it.state == QueuedState::Running && it.sources == 1)
+            .is_some_and(|transfer| transfer.state == QueuedState::Running && transfer.sources == 1)
     })
     .await;
     let running = transfer_of(&client, 2).await.unwrap();
@@ -239,7 +239,7 @@ async fn a_requested_transfer_can_be_paused_resumed_and_cancelled_across_restart
     let is = async |state| {
         transfer_of(&client, 2)
             .await
-            .is_some_and(|it| it.state == state)
+            .is_some_and(|transfer| transfer.state == state)
     };
     assert!(is(QueuedState::Paused).await);
 
@@ -315,7 +315,7 @@ async fn a_transfer_for_a_vm_can_be_paused_but_not_cancelled() {
     until("the transfer to start", async || {
         transfer_of(&client, 2)
             .await
-            .is_some_and(|it| it.priority == "vm")
+            .is_some_and(|transfer| transfer.priority == "vm")
     })
     .await;
     // The request goes to the node that fetches the image.
@@ -365,7 +365,7 @@ async fn importing_an_image_completes_its_running_transfer() {
     until("some content to arrive", async || {
         transfer_of(&client, 2)
             .await
-            .is_some_and(|it| it.bytes_done > 0)
+            .is_some_and(|transfer| transfer.bytes_done > 0)
     })
     .await;
     second
@@ -397,7 +397,7 @@ async fn a_failing_transfer_causes_one_event_and_is_listed_with_its_reason() {
     until("two failed attempts", async || {
         transfer_of(&client, 1)
             .await
-            .is_some_and(|it| it.failures >= 2)
+            .is_some_and(|transfer| transfer.failures >= 2)
     })
     .await;
     let failed = transfer_of(&client, 1).await.unwrap();
@@ -452,7 +452,7 @@ async fn deleting_an_image_ends_its_transfers_and_removes_partial_content() {
     until("some content to arrive", async || {
         transfer_of(&client, 2)
             .await
-            .is_some_and(|it| it.bytes_done > 0)
+            .is_some_and(|transfer| transfer.bytes_done > 0)
     })
     .await;
     client.delete_image(&big).await.unwrap();
@@ -522,7 +522,7 @@ async fn a_transfer_expires_at_its_deadline_even_after_a_restart() {
         let found = of_node(&client, 2).await.transfers;
         found
             .first()
-            .is_some_and(|it| it.state == QueuedState::Failed)
+            .is_some_and(|transfer| transfer.state == QueuedState::Failed)
     })
     .await;
     let late = transfer_of(&client, 2).await.unwrap();

@@ -77,7 +77,7 @@ fn files_have_names(cluster: &NamedCluster, port: &str) {
     let plan = cluster.run("apply -f all.yaml --dry-run -o json");
     let plan = plan.succeeds().json();
     let actions = plan["vms"].as_array().unwrap().iter();
-    let actions = Vec::from_iter(actions.map(|it| &it["action"]));
+    let actions = Vec::from_iter(actions.map(|vm| &vm["action"]));
     assert_eq!(json!(actions), json!(["none", "none"]), "{plan}");
     let stale = cluster.run("apply -f db.yaml");
     assert!(!stale.is_success());

@@ -210,7 +210,7 @@ fn a_download_continues_after_a_crash_of_its_node_and_ends_when_it_is_cancelled(
         server
             .requests()
             .pop()
-            .filter(|it| it.path() == "/other.raw")
+            .filter(|request| request.path() == "/other.raw")
     });
     env.run(&["operation", "cancel", second["id"].as_str().unwrap()])
         .ends_with(0);

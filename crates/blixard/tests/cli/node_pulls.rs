@@ -103,7 +103,11 @@ fn a_node_pulls_public_images_and_only_the_command_uses_logins() {
     env.run(&["image", "export", "disk", "-o", "copy"])
         .ends_with(0);
     env.shell("cmp copy layer/disk/system.img; test ! -e cache/blixard/downloads");
-    let states = Vec::from_iter(operations(&env).into_iter().map(|it| it["state"].clone()));
+    let states = Vec::from_iter(
+        operations(&env)
+            .into_iter()
+            .map(|operation| operation["state"].clone()),
+    );
     assert_eq!(states, ["succeeded"; 2]);
 
     env.run(&["image", "delete", "disk"]).ends_with(0);
@@ -190,7 +194,7 @@ fn a_pull_continues_after_a_crash_and_leaves_nothing_when_it_is_cancelled() {
             let requests = server.requests();
             requests
                 .iter()
-                .filter(|it| it.path() == layer)
+                .filter(|request| request.path() == layer)
                 .nth(number)
                 .cloned()
         })

@@ -13,8 +13,15 @@ fn run(env: &TestEnv, line: &str) -> CommandResult {
 fn inherited(env: &TestEnv, vm: &str) -> Vec<String> {
     let vm = run(env, &format!("vm show {vm} -o json")).succeeds().json();
     let settings = vm["options"]["inherited"].as_array().into_iter().flatten();
-    let text = |it: &Value| format!("{} {} {}", it["setting"], it["value"], it["policy"]);
-    settings.map(|it| text(it).replace('"', "")).collect()
+    let text = |setting: &Value| {
+        format!(
+            "{} {} {}",
+            setting["setting"], setting["value"], setting["policy"]
+        )
+    };
+    settings
+        .map(|setting| text(setting).replace('"', ""))
+        .collect()
 }
 
 #[test]

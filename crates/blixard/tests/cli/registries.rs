@@ -142,10 +142,10 @@ fn a_pull_outlasts_limits_and_tokens_and_gives_none_to_another_host() {
     let stored = Vec::from_iter(
         requests
             .iter()
-            .filter(|it| it.header("host") == Some("storage.test")),
+            .filter(|request| request.header("host") == Some("storage.test")),
     );
     assert_eq!(
-        Vec::from_iter(stored.iter().map(|it| it.header("authorization"))),
+        Vec::from_iter(stored.iter().map(|request| request.header("authorization"))),
         [None, None]
     );
     assert_eq!(hub.lock().unwrap().token, 2);

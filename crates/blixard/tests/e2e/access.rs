@@ -149,9 +149,9 @@ fn a_running_guest_is_reached_and_changed_through_another_node() {
             .block_on(client.vm_history(&name, TIMEOUT * 10))
             .ok()?
             .samples;
-        samples
-            .into_iter()
-            .find(|it| it.cpu_permille > 0 && it.memory_bytes > 32 << 20 && it.disk_bytes > 0)
+        samples.into_iter().find(|sample| {
+            sample.cpu_permille > 0 && sample.memory_bytes > 32 << 20 && sample.disk_bytes > 0
+        })
     });
     runtime.block_on(client.close());
     eventually_within(GUEST_TIMEOUT, "both boots in the log", || {

@@ -22,7 +22,7 @@ fn attach(guest: &Guest, point: &str) -> (Value, [String; 2]) {
         let find =
             format!("grep -l '{serial}$' /sys/block/sd*/device/vpd_pg80 2>/dev/null | cut -d/ -f4");
         let name = eventually(serial, || {
-            Some(in_rescue(guest, &find)).filter(|it| !it.is_empty())
+            Some(in_rescue(guest, &find)).filter(|device| !device.is_empty())
         });
         format!("/dev/{name}")
     });
@@ -105,7 +105,11 @@ fn a_file_attaches_what_the_guest_lacks(guest: &Guest) {
     let file = guest.cluster.env.path("rescue.yaml");
     let apply = format!("apply -f {}", as_text(&file));
     let describe = |points: &[&str]| {
-        let entries = Vec::from_iter(points.iter().map(|it| json!({"point": it, "to": "rescue"})));
+        let entries = Vec::from_iter(
+            points
+                .iter()
+                .map(|point| json!({"point": point, "to": "rescue"})),
+        );
         fs::write(
             &file,
             json!({"vms": [], "attachments": entries}).to_string(),

@@ -46,7 +46,7 @@ impl Bench {
         });
         let mut registry = Registry::default();
         for version in ["1", "2"] {
-            let layers = ["base", version].map(|it| layer_of(&env.path(it)));
+            let layers = ["base", version].map(|layer| layer_of(&env.path(layer)));
             registry.push(&format!("app-{version}"), &process, &layers);
         }
         let registry = serve(registry);

@@ -111,7 +111,7 @@ impl Bench {
         registry.push(
             "shop/app",
             &process,
-            &["lower", "upper"].map(|it| layer_of(&env.path(it))),
+            &["lower", "upper"].map(|layer| layer_of(&env.path(layer))),
         );
         let address = serve(registry);
         env.write(

@@ -109,7 +109,7 @@ impl Watched {
                     self.observer
                         .boots_of("db")
                         .into_iter()
-                        .find(|it| it.first_at == boot.first_at)
+                        .find(|seen| seen.first_at == boot.first_at)
                         .unwrap()
                 };
                 let count = same_boot().count;
@@ -141,7 +141,7 @@ impl Watched {
             (view["replica_status"]
                 .as_array()?
                 .iter()
-                .filter(|it| is_newer(it))
+                .filter(|replica| is_newer(replica))
                 .count()
                 == 2)
                 .then_some(())
@@ -173,7 +173,7 @@ impl Watched {
             self.observer
                 .boots_of("db")
                 .pop()
-                .filter(|it| it.first_at > before.first_at)
+                .filter(|boot| boot.first_at > before.first_at)
         })
     }
 
@@ -189,7 +189,10 @@ impl Drop for Watched {
             println!(
                 "{}",
                 ["events", "vm status db"]
-                    .map(|it| self.cluster.run(1, &Vec::from_iter(it.split(' '))).stdout)
+                    .map(|command| self
+                        .cluster
+                        .run(1, &Vec::from_iter(command.split(' ')))
+                        .stdout)
                     .concat()
             );
         }
@@ -511,7 +514,7 @@ fn only_the_loss_of_the_majority_pauses_a_guest_and_only_one_with_ha() {
         watched
             .cluster
             .ask(1, &["image", "show", "large"])
-            .filter(|it| it["holders"][2].is_u64())
+            .filter(|image| image["holders"][2].is_u64())
     });
     check("a new leader and a full link");
 
@@ -520,7 +523,7 @@ fn only_the_loss_of_the_majority_pauses_a_guest_and_only_one_with_ha() {
         observer
             .boots_of("db")
             .pop()
-            .filter(|it| it.last_at.elapsed() > PAUSE * 2)
+            .filter(|boot| boot.last_at.elapsed() > PAUSE * 2)
     });
     assert!(
         watched

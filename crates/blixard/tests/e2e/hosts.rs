@@ -143,8 +143,8 @@ fn an_arm_guest_passes_the_test_of_a_host() {
     let has = |about: &str, text: &str| {
         let mut found = findings
             .iter()
-            .filter(|it| it["about"] == about && it["severity"] == "ok");
-        found.any(|it| it["says"].as_str().unwrap().contains(text))
+            .filter(|finding| finding["about"] == about && finding["severity"] == "ok");
+        found.any(|finding| finding["says"].as_str().unwrap().contains(text))
     };
     assert!(
         has("hardware", "ARM guests") && has("resume", "continues"),

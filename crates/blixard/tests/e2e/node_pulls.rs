@@ -56,6 +56,12 @@ fn a_node_makes_the_same_image_as_the_command_and_keeps_only_the_runtime() {
         .write("config/images.toml", format!("debian_mirror = '{mirror}'"));
     assert_eq!(import()["id"], of_node["id"]);
     let operations = operations().unwrap();
-    let states = Vec::from_iter(operations.as_array().unwrap().iter().map(|it| &it["state"]));
+    let states = Vec::from_iter(
+        operations
+            .as_array()
+            .unwrap()
+            .iter()
+            .map(|operation| &operation["state"]),
+    );
     assert_eq!(states, ["succeeded"]);
 }

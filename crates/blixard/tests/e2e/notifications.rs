@@ -84,11 +84,11 @@ fn notifications_reach_each_kind_of_recipient_and_outlast_their_leader() {
             .ask(id, &["notify", "list"])?
             .as_array()?
             .iter()
-            .find(|it| it["name"] == "webhook")
+            .find(|recipient| recipient["name"] == "webhook")
             .cloned()
     };
     let failing = eventually("a failure", || {
-        webhook(&cluster, 2).filter(|it| it["failure"].is_string())
+        webhook(&cluster, 2).filter(|recipient| recipient["failure"].is_string())
     });
     assert_eq!(
         failing["failure"],
@@ -125,7 +125,7 @@ fn notifications_reach_each_kind_of_recipient_and_outlast_their_leader() {
         server
             .posts("/vms")
             .into_iter()
-            .find(|it| it.body.starts_with(b"2 of 3 voters"))
+            .find(|post| post.body.starts_with(b"2 of 3 voters"))
     });
     assert!(thin.headers["title"].ends_with(": quorum-thin"), "{thin:?}");
     cluster.spawn(leader);

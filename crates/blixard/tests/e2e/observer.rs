@@ -141,7 +141,7 @@ impl Observer {
         eventually_within(GUEST_TIMEOUT, &format!("a report of {vm}"), || {
             self.boots_of(vm)
                 .pop()
-                .filter(|it| it.last_at > now && it.count > 0)
+                .filter(|boot| boot.last_at > now && boot.count > 0)
         })
     }
 

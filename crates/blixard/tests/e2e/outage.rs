@@ -58,7 +58,7 @@ fn wait_for_unknown(cluster: &Cluster, asked: usize, unknown: &[&str]) {
     eventually("the count in the status", || {
         cluster
             .status(asked)
-            .filter(|it| it["vms_unknown"] == unknown.len())
+            .filter(|status| status["vms_unknown"] == unknown.len())
     });
 
     let samples = [("unknown", unknown.len()), ("running", 4 - unknown.len())]
@@ -67,7 +67,7 @@ fn wait_for_unknown(cluster: &Cluster, asked: usize, unknown: &[&str]) {
     eventually("the counts in the metrics", || {
         cluster
             .http(asked, "/metrics")
-            .filter(|it| has_samples(&it.body))
+            .filter(|response| has_samples(&response.body))
     });
 }
 

@@ -54,7 +54,7 @@ fn when_done(cluster: &Cluster, name: &str) -> Value {
         recipients
             .as_array()?
             .iter()
-            .find(|it| it["name"] == name && it["waiting"] == 0)
+            .find(|recipient| recipient["name"] == name && recipient["waiting"] == 0)
             .cloned()
     })
 }
@@ -119,7 +119,7 @@ fn each_address_gets_each_mail_once_despite_slow_and_refusing_servers() {
         let inbox = mail.inbox(address);
         let ids: BTreeSet<_> = inbox
             .iter()
-            .map(|text| text.lines().find(|it| it.starts_with("Message-ID")))
+            .map(|text| text.lines().find(|line| line.starts_with("Message-ID")))
             .collect();
         assert!(
             knows_both(mail, address).is_some() && ids.len() == inbox.len(),
@@ -403,7 +403,7 @@ fn a_collector_with_tenants_and_limits_gets_the_log() {
     assert_eq!(posts[0].headers["authorization"], "Basic YWRhOmEvYg==");
     let with_tenant: Vec<_> = posts
         .iter()
-        .filter(|it| it.headers.contains_key("x-scope-orgid"))
+        .filter(|post| post.headers.contains_key("x-scope-orgid"))
         .map(messages)
         .collect();
     let taken: Vec<_> = with_tenant

@@ -61,7 +61,10 @@ impl Drop for Mount {
 
 /// Returns the number of disk files below a folder.
 fn disks_in(folder: &Path) -> usize {
-    let is_disk = |file: &&PathBuf| file.extension().is_some_and(|it| it == "qcow2");
+    let is_disk = |file: &&PathBuf| {
+        file.extension()
+            .is_some_and(|extension| extension == "qcow2")
+    };
     files(folder).iter().filter(is_disk).count()
 }
 
@@ -108,13 +111,13 @@ impl Guest {
         let log = self.cluster.vm_log(1, "db");
         let numbers = log
             .split("wrote ")
-            .filter_map(|it| it.split_once('.')?.0.parse().ok());
+            .filter_map(|line| line.split_once('.')?.0.parse().ok());
         numbers.max().unwrap_or(0)
     }
 
     /// Checks that the disk has the last number for each block, and that the rest of it is unchanged.
     fn check_numbers(&mut self, last: u64) {
-        let [export, raw] = ["export.qcow2", "export.raw"].map(|it| self.cluster.env.path(it));
+        let [export, raw] = ["export.qcow2", "export.raw"].map(|name| self.cluster.env.path(name));
         self.run(&format!("vm export-disk db {}", as_text(&export)))
             .succeeds();
         crate::disk_model::convert(&export, &raw, "raw");
@@ -127,7 +130,7 @@ impl Guest {
             let found = String::from_utf8_lossy(block).trim().parse::<u64>();
             // The guest may have written further numbers that it has not printed yet.
             assert!(
-                found.as_ref().is_ok_and(|it| *it >= number),
+                found.as_ref().is_ok_and(|written| *written >= number),
                 "{found:?} in place of {number}"
             );
         }
@@ -215,7 +218,7 @@ fn no_kill_during_a_change_of_pool_loses_a_write() {
 
     eventually("the deletion of the old files", || {
         let expected = [pool == "a", pool == "b"].map(usize::from);
-        (folders.each_ref().map(|it| disks_in(it)) == expected).then_some(())
+        (folders.each_ref().map(|folder| disks_in(folder)) == expected).then_some(())
     });
     guest.check_export("db --snapshot saved", &saved);
 }
@@ -282,7 +285,10 @@ fn a_failed_pool_takes_down_only_its_own_vms() {
     assert!(refusal.contains("VM db"), "{refusal}");
     guest.run("vm stop db --force").succeeds();
     guest.await_status("node 2: in sync, has all data");
-    assert_eq!(mounts.each_ref().map(|it| disks_in(&it.source)), [1, 1]);
+    assert_eq!(
+        mounts.each_ref().map(|mount| disks_in(&mount.source)),
+        [1, 1]
+    );
     guest.cluster.wait_for_boots(1, "other", 1);
 
     // The host restarts without the file system of its pool.
@@ -333,7 +339,7 @@ fn a_failed_pool_takes_down_only_its_own_vms() {
         guest.run("trash empty --yes");
         mounts
             .iter()
-            .all(|it| files(&it.source).is_empty())
+            .all(|mount| files(&mount.source).is_empty())
             .then_some(())
     });
     guest.run("pool remove fast --host 3").succeeds();

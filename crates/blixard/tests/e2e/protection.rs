@@ -103,7 +103,7 @@ fn two_hosts_and_a_witness_restart_by_priority_what_fits() {
             vm["node"] == 1
                 && vm["reason"]
                     .as_str()
-                    .is_some_and(|it| it.contains("no failover: node 2: "))
+                    .is_some_and(|reason| reason.contains("no failover: node 2: "))
         }
     });
     assert!(

@@ -250,7 +250,7 @@ fn volumes_are_cloned_and_move_between_nodes(guest: &Guest, volume: &[u8], saved
     assert!(
         trashed
             .iter()
-            .any(|file| fs::read(file).is_ok_and(|it| it == b"unknown"))
+            .any(|file| fs::read(file).is_ok_and(|content| content == b"unknown"))
     );
     eventually("the deletion of the moved file", || {
         (guest.stored_files(2, "volumes") == 0).then_some(())

@@ -40,7 +40,7 @@ pub(super) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
                 if let Some((node, _)) = state
                     .replicas_of(&group)
                     .into_iter()
-                    .find(|(_, it)| it.is_whole())
+                    .find(|(_, replica)| replica.is_whole())
                 {
                     failover.group = group.id;
                     failover.from = group.node;
@@ -49,10 +49,12 @@ pub(super) fn adapt(change: &mut Change, by: &mut Actor, state: &State) {
             }
         }
         Change::ReportStorage { node, report } => {
-            let disk_steps = state
-                .nodes
-                .keys()
-                .flat_map(|node| state.disk_steps(*node).into_iter().map(|it| (*node, it)));
+            let disk_steps = state.nodes.keys().flat_map(|node| {
+                state
+                    .disk_steps(*node)
+                    .into_iter()
+                    .map(|step| (*node, step))
+            });
             let reports: Vec<_> = disk_steps
                 .filter_map(|(node, disk_step)| Some((node, result(disk_step, node, state)?)))
                 .collect();

@@ -28,7 +28,7 @@ impl World {
         let can_copy = disks
             .iter()
             .flatten()
-            .all(|it| self.can_write_replica(to, *it));
+            .all(|disk| self.can_write_replica(to, *disk));
         let has_failed_pool = !can_copy || [from, to].iter().any(needs_failed_pool);
         let step = match migration.stage {
             MigrationStage::Committed => {
@@ -88,7 +88,7 @@ impl World {
             DiskStep::Release(volume, vm) => {
                 // A guest keeps a volume while it has it mounted.
                 let plugged = self.hosts[&node].plugged.get(&vm);
-                if !plugged.is_some_and(|it| it.contains(&volume)) {
+                if !plugged.is_some_and(|volumes| volumes.contains(&volume)) {
                     self.report(node, StorageReport::VolumeReleased(volume, vm));
                 }
             }
@@ -117,7 +117,7 @@ impl World {
             let is_behind = !self.is_up(replica) || self.hosts[&replica].is_full;
             let has_pulled = ids_of(&group).iter().all(|disk| {
                 let copy = self.hosts[&replica].replicas.get(disk);
-                copy.is_some_and(|it| self.oracle.is_on_present_branch(*disk, it.content))
+                copy.is_some_and(|copy| self.oracle.is_on_present_branch(*disk, copy.content))
             });
             if is_behind != state.is_behind() && (is_behind || has_pulled) {
                 let report = StorageReport::Lag {
@@ -228,7 +228,7 @@ impl World {
         if host
             .vms
             .get(&vm)
-            .is_some_and(|it| Some(it.epoch + 1) == epoch)
+            .is_some_and(|record| Some(record.epoch + 1) == epoch)
             && let Some(present) = host.disks.get_mut(&disk)
         {
             file.snapshots = std::mem::take(&mut present.snapshots);
@@ -435,13 +435,13 @@ impl World {
         sources.extend([node, salvage.at.node]);
         let hosts = sources
             .iter()
-            .filter(|it| self.is_up(**it))
-            .map(|it| &self.hosts[it]);
+            .filter(|source| self.is_up(**source))
+            .map(|source| &self.hosts[source]);
         let files = hosts.flat_map(|host| {
             let files = host.disks.get(&own).into_iter();
             files
                 .chain(host.replicas.get(&own))
-                .filter(|it| host.can_read(it))
+                .filter(|file| host.can_read(file))
         });
         let trashed = self.own_trash(node, own);
         if let Some(snapshot) = files

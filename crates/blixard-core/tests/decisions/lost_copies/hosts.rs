@@ -348,7 +348,7 @@ impl World {
                 AgentStep::Stop { vm, .. } => {
                     let run = self.hosts[&node].vms[&vm].run;
                     let suspended_run = self.state.moves.suspended.get(&vm);
-                    if suspended_run.is_some_and(|it| *it >= run) {
+                    if suspended_run.is_some_and(|suspended| *suspended >= run) {
                         self.host(node).memories.insert(vm);
                         self.oracle.memories.insert(vm, node);
                     }
@@ -454,8 +454,9 @@ impl World {
 
     pub(super) fn run_guests(&mut self, node: NodeId) {
         for (vm, found) in self.hosts[&node].vms.clone() {
-            let is_placed = self.state.vms.get(&vm).is_some_and(|it| {
-                it.placement
+            let is_placed = self.state.vms.get(&vm).is_some_and(|record| {
+                record
+                    .placement
                     .is_some_and(|at| (at.node, at.epoch) == (node, found.epoch))
             });
             // A guard pauses a protected guest until its node has a lease again.

@@ -149,20 +149,20 @@ impl Host {
             .values()
             .filter(move |entry| entry.disk == disk && entry.file.place != Place::Gone);
         self.copies_in_use(disk)
-            .chain(trashed.map(|it| it.file.content))
+            .chain(trashed.map(|entry| entry.file.content))
     }
 
     fn copies_in_use(&self, disk: DiskId) -> impl Iterator<Item = Content> {
         let files = [&self.disks, &self.replicas].into_iter();
         let files = files.filter_map(move |files| files.get(&disk));
         files
-            .filter(|it| it.place != Place::Gone)
-            .map(|it| it.content)
+            .filter(|file| file.place != Place::Gone)
+            .map(|file| file.content)
     }
 
     fn has_snapshot(&self, id: PointId) -> bool {
         let mut trashed = self.trash.values();
-        self.has_snapshot_in_use(id) || trashed.any(|it| it.file.snapshots.contains_key(&id))
+        self.has_snapshot_in_use(id) || trashed.any(|entry| entry.file.snapshots.contains_key(&id))
     }
 
     fn has_snapshot_in_use(&self, id: PointId) -> bool {
@@ -378,7 +378,7 @@ impl World {
     /// Notes that a node is about to give up a whole replica.
     pub(super) fn expect_drop(&mut self, node: NodeId, disk: DiskId) {
         let newest = self.oracle.newest(disk);
-        let has_newest = |host: &Host| host.copies(disk).any(|it| Some(it) == newest);
+        let has_newest = |host: &Host| host.copies(disk).any(|copy| Some(copy) == newest);
         // A user has chosen another copy for this node. The trash keeps the replica.
         if self.state.node_of_disk(disk) == Some(node) {
             return;
@@ -488,14 +488,15 @@ impl World {
             self.oracle.last_common_write(disk, content)
         };
         let mut others = self.state.replicas_of(group);
-        others
-            .retain(|node, it| it.is_whole() && self.is_up(*node) && !self.state.is_fenced(*node));
+        others.retain(|node, replica| {
+            replica.is_whole() && self.is_up(*node) && !self.state.is_fenced(*node)
+        });
         if !self.knows_last_choice(disk) {
             return;
         }
         if let Some(better) = others
             .keys()
-            .find(|it| content_on(**it) > content_on(chosen))
+            .find(|other| content_on(**other) > content_on(chosen))
         {
             let detail = format!("disk {disk} goes to node {chosen}, and not to node {better}");
             self.oracle.report("a failover to an older copy", detail);
@@ -514,7 +515,7 @@ impl World {
             let is_last = had_copy && !self.any_live_host(has_copy);
             let best_left = self
                 .live_hosts()
-                .filter_map(|it| self.best_copy(&it, disk))
+                .filter_map(|host| self.best_copy(&host, disk))
                 .max();
             let is_newest = !removed.is_dead && self.best_copy(&removed, disk) > best_left;
             if !is_forced && !is_left && (is_last || is_newest) {
@@ -619,6 +620,9 @@ impl World {
 
     fn would_fail_over(&self, vm: VmId) -> bool {
         let lost = self.node_of(vm).into_iter().collect();
-        self.state.movable_vms(&lost).iter().any(|it| it.id == vm)
+        self.state
+            .movable_vms(&lost)
+            .iter()
+            .any(|movable| movable.id == vm)
     }
 }

@@ -87,7 +87,9 @@ impl Host {
     }
 
     pub(super) fn can_read_disk(&self, disk: DiskId) -> bool {
-        self.disks.get(&disk).is_some_and(|it| self.can_read(it))
+        self.disks
+            .get(&disk)
+            .is_some_and(|file| self.can_read(file))
     }
 
     /// Returns the host without the files that it cannot read.
@@ -96,9 +98,9 @@ impl Host {
             return Cow::Borrowed(self);
         }
         let mut host = self.clone();
-        host.disks.retain(|_, it| self.can_read(it));
-        host.replicas.retain(|_, it| self.can_read(it));
-        host.trash.retain(|_, it| self.can_read(&it.file));
+        host.disks.retain(|_, file| self.can_read(file));
+        host.replicas.retain(|_, file| self.can_read(file));
+        host.trash.retain(|_, entry| self.can_read(&entry.file));
         Cow::Owned(host)
     }
 
@@ -144,7 +146,7 @@ impl World {
         let is_gone = |disk| {
             host.disks
                 .get(&disk)
-                .is_some_and(|it| it.place == Place::Gone)
+                .is_some_and(|file| file.place == Place::Gone)
         };
         let volumes = || self.state.ready_volumes(vm).map(|(id, _)| id);
         let has_failed =
@@ -175,7 +177,10 @@ impl World {
 
     /// Removes a pool. An admin adds `--force` only for a failed one, whose disk is gone for good.
     pub(super) fn remove_pool(&mut self, node: NodeId) {
-        let has_failed = self.hosts.get(&node).is_some_and(|it| it.has_failed_pool);
+        let has_failed = self
+            .hosts
+            .get(&node)
+            .is_some_and(|host| host.has_failed_pool);
         if !self.is_up(node) || !self.ask(pools::remove(node, has_failed)) || !has_failed {
             return;
         }
@@ -281,7 +286,7 @@ impl World {
             let volumes = host.plugged.get(&vm).into_iter().flatten().copied();
             if !volumes
                 .chain([DiskId::of_vm(vm)])
-                .all(|it| host.can_read_disk(it))
+                .all(|disk| host.can_read_disk(disk))
             {
                 host.crash_guest(vm, false, now);
             }
@@ -323,7 +328,7 @@ impl World {
         }
         let status = pools::status(POOL_MIB, self.hosts[&node].has_failed_pool);
         let known = self.state.pools.get(node, &fast());
-        if known.is_some_and(|it| it.status != status) {
+        if known.is_some_and(|pool| pool.status != status) {
             self.propose(node, pools::report(node, status));
         }
 
@@ -331,7 +336,7 @@ impl World {
         let mut disks = BTreeSet::from_iter(self.state.pools.located_on(node));
         disks.extend(copies.iter().map(|(disk, _)| *disk));
         for disk in disks {
-            let kind = copies.iter().find(|it| it.0 == disk).map(|it| it.1);
+            let kind = copies.iter().find(|copy| copy.0 == disk).map(|copy| copy.1);
             let place = kind.and_then(|kind| Some(self.host(node).copy(disk, kind)?.place));
             let location = place.map(|place| self.location_at(node, place));
             if self.state.is_new_location(node, disk, location.as_ref()) {

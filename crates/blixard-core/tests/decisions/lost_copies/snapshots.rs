@@ -12,13 +12,16 @@ impl World {
     /// Has the node of a VM do the next job of its schedule. Only a replica that is up tells which snapshots it has.
     pub(super) fn follow_schedule(&mut self, vm: VmId) {
         let job_id = self.new_id();
-        let Some(node) = self.node_of(vm).filter(|it| self.up_nodes().contains(it)) else {
+        let Some(node) = self
+            .node_of(vm)
+            .filter(|node| self.up_nodes().contains(node))
+        else {
             return;
         };
         let has_copy = |node, id| {
             let host = &self.hosts[&node];
             let replica = host.replicas.get(&DiskId::of_vm(vm));
-            !host.is_dead && replica.is_some_and(|it| it.snapshots.contains_key(&id))
+            !host.is_dead && replica.is_some_and(|replica| replica.snapshots.contains_key(&id))
         };
         let now = self.time_on(node);
         let state = &self.state;
@@ -54,7 +57,7 @@ impl World {
 
     /// Returns the time at which the guest of a VM on a node has started, if it runs.
     fn start_of_guest(&self, node: NodeId, vm: VmId) -> Option<UnixMs> {
-        let host = self.hosts.get(&node).filter(|it| !it.is_dead)?;
+        let host = self.hosts.get(&node).filter(|host| !host.is_dead)?;
         match host.vms.get(&vm)?.state {
             LocalVmState::Running { since, .. } => Some(since),
             _ => None,
@@ -81,7 +84,10 @@ impl World {
         let vm = &self.state.vms[&reader];
         let node = vm.placement.unwrap().node;
         if let Some(since) = self.start_of_guest(node, reader)
-            && vm.observed.as_ref().is_some_and(|it| it.since == since)
+            && vm
+                .observed
+                .as_ref()
+                .is_some_and(|observed| observed.since == since)
         {
             self.oracle.readers.insert(reader, (point, node, since));
         }

@@ -145,7 +145,9 @@ impl World {
         let wanted = |world: &Self| {
             let disks = (1..=VMS).map(|vm| DiskId::of_vm(vm_id(vm)));
             let copied = disks.filter(|disk| world.state.storage.replicas.contains_key(disk));
-            Vec::from_iter(copied.map(|disk| world.state.disk_group(disk).map(|it| it.replicas)))
+            Vec::from_iter(
+                copied.map(|disk| world.state.disk_group(disk).map(|group| group.replicas)),
+            )
         };
         let before = wanted(self);
         step(self);
@@ -166,9 +168,9 @@ impl World {
                 }
             }
             Step::CancelTooLate => self.cancels_too_late = true,
-            Step::SetHa(vm, is_on) => self.edit(vm, |it| it.ha = is_on),
-            Step::SetReplicas(vm, count) => self.edit(vm, |it| it.replicas = count),
-            Step::SetRestart(vm, policy) => self.edit(vm, |it| it.restart = policy),
+            Step::SetHa(vm, is_on) => self.edit(vm, |definition| definition.ha = is_on),
+            Step::SetReplicas(vm, count) => self.edit(vm, |definition| definition.replicas = count),
+            Step::SetRestart(vm, policy) => self.edit(vm, |definition| definition.restart = policy),
             Step::SetPolicy(ha, replicas) => {
                 let labels = json!({ "env": "prod" });
                 let policy =
@@ -179,12 +181,14 @@ impl World {
                 self.keeping_replicas(|world| _ = world.ask(crate::policies::delete("prod")));
             }
             Step::SetLabel(vm, true) => {
-                self.edit(vm, |it| {
-                    it.labels = [("env".to_owned(), "prod".to_owned())].into()
+                self.edit(vm, |definition| {
+                    definition.labels = [("env".to_owned(), "prod".to_owned())].into()
                 });
             }
             Step::SetLabel(vm, false) => {
-                self.keeping_replicas(|world| world.edit(vm, |it| it.labels.clear()));
+                self.keeping_replicas(|world| {
+                    world.edit(vm, |definition| definition.labels.clear())
+                });
             }
             Step::Start(vm) => drop(self.ask(Change::StartVm(vm_id(vm)))),
             Step::Stop(vm) => self.stop(vm_id(vm)),
@@ -211,7 +215,9 @@ impl World {
             }
             Step::AttachSnapshot(vm) => self.attach_snapshot(vm_id(vm)),
             Step::HourPasses(vm) => {
-                self.edit(vm, |it| it.snapshots = "hourly:1".parse().ok());
+                self.edit(vm, |definition| {
+                    definition.snapshots = "hourly:1".parse().ok()
+                });
                 self.pass_time(HOUR_MS);
                 // A new snapshot, the deletion that the last hour has left, and that of this hour.
                 for _ in 0..3 {
@@ -240,13 +246,17 @@ impl World {
             Step::RestoreWithRestart(vm) => self.restore_with_restart(vm_id(vm)),
             Step::TakeOver => self.take_over(),
             Step::CancelOperation => {
-                let oldest = self.state.operations.running().min_by_key(|it| it.number);
+                let oldest = self
+                    .state
+                    .operations
+                    .running()
+                    .min_by_key(|operation| operation.number);
                 if let Some(id) = oldest.map(|operation| operation.id) {
                     self.ask(Change::Operation(id, OperationChange::Cancel));
                 }
             }
             Step::CancelJobs(vm) => drop(self.ask(Change::CancelJobs(vm_id(vm)))),
-            Step::Grow(vm) => self.edit(vm, |it| it.disks[0].size.0 += 1),
+            Step::Grow(vm) => self.edit(vm, |definition| definition.disks[0].size.0 += 1),
             Step::CancelMove(vm) => self.cancel_move(vm_id(vm)),
             Step::Clone => self.clone_vm(),
             Step::Migrate(vm, host) => self.migrate(vm_id(vm), node(host)),
@@ -261,8 +271,8 @@ impl World {
                     self.ask(change);
                 }
             }
-            Step::Attach(vm) => self.edit(vm, |it| it.volumes = vec![name(VOLUME)]),
-            Step::Detach(vm) => self.edit(vm, |it| it.volumes.clear()),
+            Step::Attach(vm) => self.edit(vm, |definition| definition.volumes = vec![name(VOLUME)]),
+            Step::Detach(vm) => self.edit(vm, |definition| definition.volumes.clear()),
             Step::ForceDetach(vm) => self.force_detach(vm_id(vm)),
             Step::DeleteVolume => {
                 if self.ask(Change::DeleteVolume(disk(VOLUME))) {
@@ -284,7 +294,9 @@ impl World {
             Step::EmptyTrash => self.empty_trash(),
             Step::AddPool(host) => self.add_pool(node(host)),
             Step::RemovePool(host) => self.remove_pool(node(host)),
-            Step::SetPool(vm, is_fast) => self.edit(vm, |it| it.pool = pool_name(is_fast)),
+            Step::SetPool(vm, is_fast) => {
+                self.edit(vm, |definition| definition.pool = pool_name(is_fast))
+            }
             Step::SetPoolOfVolume(is_fast) => self.set_pool_of_volume(VOLUME, is_fast),
             Step::Join => self.join(),
             Step::Drain(host) => {
@@ -332,8 +344,8 @@ impl World {
             Step::WeekPasses => self.pass_time(WEEK_MS),
             Step::PoolFails(host) => self.set_failure_of_pool(node(host), true),
             Step::PoolReturns(host) => self.set_failure_of_pool(node(host), false),
-            Step::Fills(host) => self.change_host(node(host), |it| it.is_full = true),
-            Step::Frees(host) => self.change_host(node(host), |it| it.is_full = false),
+            Step::Fills(host) => self.change_host(node(host), |host| host.is_full = true),
+            Step::Frees(host) => self.change_host(node(host), |host| host.is_full = false),
             Step::TrashExpires => self.expire_trash(),
             Step::TimePasses => self.has_long_silence = true,
 
@@ -387,7 +399,7 @@ impl World {
 
     fn update_with_new_id(&mut self) {
         let command = update(&self.state, vm_id(VMS), vm_id(1)).filter(|_| self.is_fresh(vm_id(1)));
-        if command.is_some_and(|it| self.ask(Change::DefineVm(Box::new(it)))) {
+        if command.is_some_and(|command| self.ask(Change::DefineVm(Box::new(command)))) {
             self.oracle.give_up(DiskId::of_vm(vm_id(VMS)));
         }
     }
@@ -529,7 +541,7 @@ impl World {
         let Some(slot) = self
             .slots
             .iter()
-            .position(|it| !self.hosts.contains_key(it))
+            .position(|slot| !self.hosts.contains_key(slot))
         else {
             return;
         };
@@ -576,7 +588,8 @@ impl World {
         let snapshots = group
             .vm()
             .map(|vm| self.state.points_of(vm).snapshots.clone());
-        self.apply(command).map_err(|it| it.to_string())?;
+        self.apply(command)
+            .map_err(|rejection| rejection.to_string())?;
 
         self.expect_failover(&group, plan.to);
         if let Some(vm) = group.vm().filter(|_| plan.loses_memory) {
@@ -599,11 +612,17 @@ impl World {
     }
 
     pub(super) fn detach_from(&mut self, vm: VmId) {
-        self.edit(vm.0[0], |it| it.volumes.clear());
+        self.edit(vm.0[0], |definition| definition.volumes.clear());
     }
 
     pub(super) fn detach_everywhere(&mut self, volume: DiskId) {
-        if let Some(vm) = self.state.storage.volumes.get(&volume).and_then(|it| it.vm) {
+        if let Some(vm) = self
+            .state
+            .storage
+            .volumes
+            .get(&volume)
+            .and_then(|volume| volume.vm)
+        {
             // The refusal to change a suspended VM names this command.
             if self.state.moves.suspended.contains_key(&vm) {
                 self.stop(vm);
@@ -627,7 +646,8 @@ impl World {
     /// Restores that content. A user who names the id of its entry passes over newer replicas.
     pub(super) fn restore_entry(&mut self, disk: DiskId, is_by_id: bool) -> Result<(), String> {
         let hosts = self.hosts.iter().filter(|(_, host)| !host.is_dead);
-        let entries = hosts.flat_map(|(node, host)| host.trash.iter().map(move |it| (*node, it)));
+        let entries =
+            hosts.flat_map(|(node, host)| host.trash.iter().map(move |entry| (*node, entry)));
         let (node, (id, entry)) = entries
             .filter(|(node, (_, entry))| {
                 entry.disk == disk && self.hosts[node].can_read(&entry.file)
@@ -663,7 +683,7 @@ impl World {
         let has_no_node = restoration.from.is_none();
         let change = Change::Trash(TrashChange::Restore(Box::new(restoration)));
         self.apply(crate::generator::by_user(0, change))
-            .map_err(|it| it.to_string())?;
+            .map_err(|rejection| rejection.to_string())?;
         self.expect_restore(disk, content);
         // The question names the loss of all that came after the entry.
         self.oracle.memories.remove(&disk.owning_vm());

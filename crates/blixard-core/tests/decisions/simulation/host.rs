@@ -272,7 +272,10 @@ impl Host {
             view.vms.retain(|vm, _| vm == id);
             let single = reconcile_vms(self.id, &self.replica, &view, &[*id].into(), UnixMs(now));
             if let Some(single) = single {
-                let own = whole.actions.iter().filter(|it| it.only_vm() == Some(*id));
+                let own = whole
+                    .actions
+                    .iter()
+                    .filter(|action| action.only_vm() == Some(*id));
                 assert_eq!(Vec::from_iter(&single.actions), Vec::from_iter(own));
             }
         }

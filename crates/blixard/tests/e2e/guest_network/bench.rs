@@ -99,10 +99,11 @@ impl Cluster {
     pub(crate) fn router(&self, node: usize) -> Option<Pid> {
         let folder = self.data_dir(node).join("router");
         let processes = std::fs::read_dir("/proc").unwrap().flatten();
-        let found = processes
-            .filter(|it| std::fs::read_link(it.path().join("cwd")).is_ok_and(|cwd| cwd == folder));
+        let found = processes.filter(|process| {
+            std::fs::read_link(process.path().join("cwd")).is_ok_and(|cwd| cwd == folder)
+        });
         found
-            .filter_map(|it| it.file_name().to_str()?.parse().ok())
+            .filter_map(|process| process.file_name().to_str()?.parse().ok())
             .min()
             .map(Pid::from_raw)
     }

@@ -24,7 +24,8 @@ fn serve(socket: UdpSocket, lookup: fn(&str) -> Result<u8, u8>) {
         while let Ok((length, client)) = socket.recv_from(&mut buffer) {
             let (head, question) = buffer[..length].split_at(12);
             let labels = question[1..question.len() - 5].iter();
-            let name = String::from_iter(labels.map(|it| if *it < 32 { '.' } else { *it as char }));
+            let name =
+                String::from_iter(labels.map(|byte| if *byte < 32 { '.' } else { *byte as char }));
             let found = lookup(&name);
 
             let counts = [0, 1, 0, found.is_ok().into(), 0, 0, 0, 0];

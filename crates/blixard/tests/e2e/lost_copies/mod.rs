@@ -282,7 +282,7 @@ fn a_replica_keeps_its_point_and_its_reserve_and_fails_alone() {
             .cluster
             .log(2)
             .lines()
-            .any(|it| it.contains("VM other") && it.contains(".ready"))
+            .any(|line| line.contains("VM other") && line.contains(".ready"))
     );
 
     // These writes make a journal of a few KiB.

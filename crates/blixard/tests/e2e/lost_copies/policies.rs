@@ -66,7 +66,7 @@ fn a_policy_saves_a_vm_and_a_removed_label_deletes_no_copy() {
     assert!(
         ids(&bench, "vm snapshot list")
             .iter()
-            .filter(|it| snapshots.contains(it))
+            .filter(|id| snapshots.contains(id))
             .eq(&snapshots)
     );
     assert_eq!(ids(&bench, "backup list"), backups);

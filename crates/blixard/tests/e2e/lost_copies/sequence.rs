@@ -67,7 +67,7 @@ impl Sequence {
 
     pub(super) fn note(&mut self, text: &str) {
         // A wait repeats a few commands many times.
-        if !self.history.iter().rev().take(4).any(|it| it == text) {
+        if !self.history.iter().rev().take(4).any(|noted| noted == text) {
             self.history.push(text.to_owned());
         }
     }
@@ -143,7 +143,8 @@ impl Sequence {
             .into_iter()
             .flatten()
             .flatten();
-        let has_journal = journals.any(|it| it.file_name().to_string_lossy().starts_with(&id));
+        let has_journal =
+            journals.any(|journal| journal.file_name().to_string_lossy().starts_with(&id));
         let folder = replicas.join(id);
         let stamp = fs::read_to_string(folder.join("stamp.json")).unwrap_or_default();
         if has_journal || !stamp.contains("\"point\"") {

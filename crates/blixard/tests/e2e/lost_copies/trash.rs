@@ -22,7 +22,9 @@ impl Bench {
         eventually(&format!("{reasons:?} in the trash"), || {
             let mut entries = self.trash();
             entries.sort_by_key(|entry| entry["reason"].to_string());
-            let found = entries.iter().map(|it| it["reason"].as_str().unwrap());
+            let found = entries
+                .iter()
+                .map(|entry| entry["reason"].as_str().unwrap());
             found.eq(reasons.iter().copied()).then_some(entries)
         })
     }

@@ -66,7 +66,11 @@ fn a_move_and_a_backup_become_operations_and_succeed() {
     let list = ["operation", "list", "--running"];
     let running = eventually("feature level 4", || bench.cluster.ask(WITNESS, &list));
     let running = running.as_array().unwrap();
-    let mut kinds = Vec::from_iter(running.iter().map(|it| it["kind"].as_str().unwrap()));
+    let mut kinds = Vec::from_iter(
+        running
+            .iter()
+            .map(|operation| operation["kind"].as_str().unwrap()),
+    );
     kinds.sort_unstable();
     assert_eq!(kinds, ["backup", "migration"]);
 
