@@ -44,7 +44,7 @@ impl BackupRefusal {
         match self {
             Self::VolumeIsElsewhere { volume, vm } => Explanation::new(
                 ErrorCode::Conflict,
-                format!("volume {volume} is not on the node of VM {vm} yet"),
+                format!("volume {volume} is not on the host of VM {vm} yet"),
             )
             .then(format!("see `blixard volume show {volume}`")),
             Self::NameTaken { target } => Explanation::new(

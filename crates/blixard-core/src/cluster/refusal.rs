@@ -54,7 +54,7 @@ impl ClusterRefusal {
                     .then(format!("choose 1 to {max}"))
             }
             Self::NodeIdIsZero => {
-                Explanation::invalid("a node's id must not be 0").then("choose --id 1 or higher")
+                Explanation::invalid("a host's id must not be 0").then("choose --id 1 or higher")
             }
             Self::AddressIsUnreachable { address } => Explanation::invalid(format!(
                 "{address} is not an address that another host could reach"
@@ -64,8 +64,10 @@ impl ClusterRefusal {
                 "{percent} % overcommit of {what} is more than {max} %"
             ))
             .with_hint(format!("choose at most {max} %")),
-            Self::TokenHasNoUses => Explanation::invalid("a token for 0 nodes lets nobody in")
-                .with_hint("choose at least 1 use"),
+            Self::TokenHasNoUses => {
+                Explanation::invalid("no host can join with a token that has 0 uses")
+                    .with_hint("choose at least 1 use")
+            }
             Self::TokenHasExpired => Explanation::invalid("the token would have expired already")
                 .with_hint("choose a later end, and check the clock of this host"),
             Self::NotOfOneNode { operation } => {

@@ -71,7 +71,7 @@ impl CopiesRefusal {
         match self {
             Self::DiskIsElsewhere { disk, node } => Explanation::new(
                 ErrorCode::Conflict,
-                text!("disk {disk} is not at hand on {node}", node),
+                text!("disk {disk} is not available on {node}", node),
             ),
             Self::OutdatedStamp { disk } => Explanation::new(
                 ErrorCode::Conflict,
@@ -90,7 +90,7 @@ impl CopiesRefusal {
             Self::OriginalIsUnread { node, group } => Explanation::new(
                 ErrorCode::InUse,
                 text!(
-                    "{node} has a copy of {group}, whose own node has yet to check the \
+                    "{node} has a copy of {group}, whose own host has not yet checked the \
                      disk",
                     node
                 ),

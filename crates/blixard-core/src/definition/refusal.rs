@@ -209,7 +209,7 @@ impl DefinitionRefusal {
                 format!("VM {vm} cannot be updated: {advice}"),
             ),
             Self::PortIsNotPublished { vm, port } => {
-                Explanation::invalid(format!("vm {vm} does not publish port {port} of its host"))
+                Explanation::invalid(format!("VM {vm} does not publish port {port} of its host"))
                     .with_hint(format!("`blixard vm show {vm}` shows the published ports"))
             }
             Self::SettingsNeedContainer { image } => Explanation::invalid(format!(
@@ -218,7 +218,7 @@ impl DefinitionRefusal {
             ))
             .then("use --user-data"),
             Self::VcpusOutOfRange { vcpus, max } => {
-                Explanation::invalid(format!("{vcpus} vcpus are not possible"))
+                Explanation::invalid(format!("a VM cannot have {vcpus} CPUs"))
                     .then(format!("choose 1 to {max}"))
             }
             Self::MemoryOutOfRange { mib, min, max } => {
@@ -269,7 +269,7 @@ impl DefinitionRefusal {
                     .then("add --isolate, or remove them")
             }
             Self::NeedsPrivateNetwork => {
-                Explanation::invalid("rules, and ports on other nodes, need the private network")
+                Explanation::invalid("rules, and ports on other hosts, need the private network")
                     .then("add --net private")
             }
             Self::PortIsZero { port } => Explanation::invalid(format!(
@@ -289,14 +289,14 @@ impl DefinitionRefusal {
             ))
             .with_hint("shorten the user data, or let the guest download the large parts"),
             Self::VmIdTaken { id } => {
-                Explanation::malformed(format!("a vm with the id {id} exists already"))
+                Explanation::malformed(format!("a VM with the id {id} exists already"))
             }
             Self::DiskCannotShrinkInMib { vm, mib } => Explanation::invalid(format!(
-                "the disk of vm {vm} has {mib} MiB, and cannot shrink"
+                "the disk of VM {vm} has {mib} MiB, and cannot shrink"
             ))
             .with_hint("keep the size, or create a new VM"),
             Self::WasStarted { vm } => Explanation::invalid(format!(
-                "vm {vm} has been started: its CD and its login cannot change"
+                "VM {vm} has been started: its CD and its login cannot change"
             ))
             .with_hint("create a new VM"),
         }

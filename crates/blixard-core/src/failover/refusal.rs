@@ -23,12 +23,12 @@ impl FailoverRefusal {
         match self {
             Self::GroupHasLease { group } => Explanation::new(
                 ErrorCode::Conflict,
-                format!("{group} is protected, and its node still has a lease"),
+                format!("{group} is protected, and its host still has a lease"),
             )
             .then("wait"),
             Self::VmHasLease { vm } => Explanation::new(
                 ErrorCode::Conflict,
-                format!("VM {vm} is protected, and its node still has a lease"),
+                format!("VM {vm} is protected, and its host still has a lease"),
             )
             .then("wait"),
             Self::NodeHasLease { node, vms } => Explanation::new(
@@ -38,7 +38,7 @@ impl FailoverRefusal {
             .then("turn its host off and wait for their failover, or stop them"),
             Self::NodeChanged { group } => Explanation::new(
                 ErrorCode::Conflict,
-                format!("{group} has changed its node meanwhile"),
+                format!("{group} has moved to another host in the meantime"),
             )
             .with_hint("repeat the command"),
             Self::LeaseIsTooLong { length_ms } => {

@@ -96,7 +96,7 @@ impl ImageRefusal {
                 "a boot that read {bytes} bytes is not recorded; at most {max} are"
             )),
             Self::NoHolder { image } => {
-                Explanation::malformed(format!("no node holds image {image}"))
+                Explanation::malformed(format!("no host has a copy of image {image}"))
             }
             Self::NodeSharesNoImages { node } => {
                 Explanation::invalid(text!("{node} shares no images", node))

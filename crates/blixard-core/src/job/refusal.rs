@@ -39,7 +39,7 @@ impl JobRefusal {
             }
             Self::LimitReached { limit, vm } => Explanation::new(
                 ErrorCode::LimitReached,
-                format!("{limit} jobs wait for VM {vm}"),
+                format!("VM {vm} already has {limit} operations waiting"),
             )
             .then(format!("see `blixard vm show {vm}`")),
             Self::NameTaken { vm, snapshot } => Explanation::new(
@@ -63,7 +63,7 @@ impl JobRefusal {
             .then("delete one"),
             Self::NamesImage => Explanation::malformed("only its node names the image of a job"),
             Self::IdTaken { vm, id } => Explanation::malformed(format!(
-                "VM {vm} has a job or snapshot with the id {id} already"
+                "VM {vm} already has an operation or snapshot with the id {id}"
             )),
             Self::CloneIntoExistingVm => {
                 Explanation::invalid("only a new VM can get the disk of another VM")

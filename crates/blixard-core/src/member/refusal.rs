@@ -40,7 +40,7 @@ impl MemberRefusal {
                 ErrorCode::Conflict,
                 text!("the label {key} is in the configuration of {node}", node),
             )
-            .then("remove it there, and restart the node"),
+            .then("remove it there, and restart Blixard on that host"),
             Self::InUse { node, volumes } => Explanation::new(
                 ErrorCode::InUse,
                 text!("{node} has the volumes {volumes}", node),
@@ -65,10 +65,11 @@ impl MemberRefusal {
             ))
             .with_code(ErrorCode::NeedsUpgrade)
             .then(format!("install Blixard {release} or newer")),
-            Self::SurvivorIsLost { node } => {
-                Explanation::invalid(text!("{node} goes on, and cannot be lost", node))
-                    .with_hint("name only the hosts that are gone for good")
-            }
+            Self::SurvivorIsLost { node } => Explanation::invalid(text!(
+                "the cluster continues with {node}, so that host cannot be named as lost",
+                node
+            ))
+            .with_hint("name only the hosts that are gone for good"),
         }
     }
 }

@@ -90,7 +90,7 @@ impl NetworkRefusal {
                 "the published port {port} may meet {taken} of {other} on one host"
             ))
             .with_code(ErrorCode::PortTaken)
-            .then("choose another port, or name different nodes for both"),
+            .then("choose another port, or name different hosts for both"),
             Self::GuestLimitReached => {
                 Explanation::invalid("the private network has no free address")
                     .with_code(ErrorCode::LimitReached)

@@ -39,12 +39,13 @@ impl ReplicaRefusal {
                 text!("{node} cannot use its replica: {obstacle}", node),
             )
             .with_hint("`blixard pool list` shows the condition of each pool"),
-            Self::NodeChanged { group } => {
-                Explanation::new(ErrorCode::Conflict, format!("{group} has changed its node"))
-            }
+            Self::NodeChanged { group } => Explanation::new(
+                ErrorCode::Conflict,
+                format!("{group} has moved to another host"),
+            ),
             Self::TooFewWouldRemain { group } => Explanation::new(
                 ErrorCode::Conflict,
-                format!("too few whole replicas of {group} would remain"),
+                format!("{group} would have too few replicas in sync"),
             ),
             Self::NoSuchOrder { node, disk } => Explanation::new(
                 ErrorCode::Conflict,
@@ -66,9 +67,9 @@ impl ReplicaRefusal {
             }
             Self::NoWholeReplica { node, group } => Explanation::new(
                 ErrorCode::Conflict,
-                text!("{node} has no whole replica of {group}", node),
+                text!("{node} has no replica of {group} that is in sync", node),
             )
-            .with_hint("choose a host with a whole replica"),
+            .with_hint("choose a host whose replica is in sync"),
             Self::NoSuchPromotion { promotion } => Explanation::new(
                 ErrorCode::Conflict,
                 format!("no disk waits for the promotion {promotion}"),

@@ -74,7 +74,7 @@ impl VmRefusal {
         match self {
             Self::NodeChanged { vm } => Explanation::new(
                 ErrorCode::Conflict,
-                format!("VM {vm} has changed its node meanwhile"),
+                format!("VM {vm} has moved to another host in the meantime"),
             )
             .with_hint("repeat the command"),
             Self::Diskless { vm } => {
@@ -113,7 +113,7 @@ impl VmRefusal {
                 "run {reported} of vm {vm} was reported, and run {desired} is the last"
             )),
             Self::NotBeingDeleted { vm } => {
-                Explanation::malformed(format!("vm {vm} is not being deleted"))
+                Explanation::malformed(format!("VM {vm} is not being deleted"))
             }
             Self::VariableNameHasEqualsSign => {
                 Explanation::invalid("the name of a variable cannot have `=`")

@@ -88,7 +88,7 @@ impl VolumeRefusal {
             .then("choose another name"),
             Self::NodeChanged { volume } => Explanation::new(
                 ErrorCode::Conflict,
-                format!("volume {volume} has changed its node meanwhile"),
+                format!("volume {volume} has moved to another host in the meantime"),
             )
             .with_hint("repeat the command"),
             Self::CannotShrink { volume, from, to } => Explanation::new(
@@ -104,7 +104,7 @@ impl VolumeRefusal {
                 ),
             )
             .then(text!(
-                "wait, start that node, or run `blixard host remove {node:#} --force` if \
+                "wait, start that host, or run `blixard host remove {node:#} --force` if \
                      it is gone for good",
                 node
             )),
