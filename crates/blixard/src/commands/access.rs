@@ -143,7 +143,10 @@ fn grant_text(grant: &RoleGrant) -> String {
         text += &format!(" in {project}");
     }
     if let Some(end) = grant.expires_at {
-        text += &format!(" for {}", output::span(end.since_ms(output::now())));
+        // A span is rounded down, so without this margin a new grant of 90 days would show as 89.
+        let left_ms = end.since_ms(output::now());
+        let margin_ms = (left_ms / 100).min(60_000);
+        text += &format!(" for {}", output::span(left_ms.saturating_add(margin_ms)));
     }
     text
 }

@@ -157,7 +157,10 @@ fn text(plan: &RecoveryView) -> String {
     for lost in &plan.lost {
         let vms = match lost.vms.as_slice() {
             [] => "it had no VMs".to_owned(),
-            vms => format!("the disks of these VMs are lost: {}", output::list(vms)),
+            vms => format!(
+                "these VMs lose their disks, unless `blixard vm recover` finds a copy: {}",
+                output::list(vms)
+            ),
         };
         facts.row([&"removes", &format!("{}: {vms}", hosts::mention(lost.id))]);
     }

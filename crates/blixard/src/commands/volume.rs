@@ -218,8 +218,13 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
                 String::new()
             };
             let size = output::mebibytes(view.size_mib);
-            let replicas = view.replicas;
-            volume.show(&view, &format!("has {size}, replicas: {replicas}{later}"))
+            let copies = match view.replicas {
+                0 if replicas.is_none() => String::new(),
+                0 => " and no replicas".to_owned(),
+                1 => " and 1 replica".to_owned(),
+                count => format!(" and {count} replicas"),
+            };
+            volume.show(&view, &format!("has {size}{copies}{later}"))
         }
         Verb::Delete {
             names,

@@ -38,7 +38,7 @@ pub(in crate::commands) struct Import {
     /// Verify the download with this SHA-256 or SHA-512 hash, or with the list of hashes at this URL.
     #[arg(long, value_name = "HASH|URL", conflicts_with = "kernel")]
     checksum: Option<String>,
-    /// Download on this host, and upload the file. Without it, a host downloads if it can.
+    /// Download the file here, and upload it. By default, a host of the cluster downloads it if it can.
     #[arg(long, conflicts_with = "kernel")]
     here: bool,
     /// Use this Linux kernel instead of a bootable disk.
@@ -68,7 +68,7 @@ pub(in crate::commands) struct Import {
         conflicts_with = "disk"
     )]
     cmdline: Option<String>,
-    /// Use the present disk of this VM, with the kernel of its image if that has one.
+    /// Use the current disk of this VM, and the kernel of the VM's image if the image has one.
     #[arg(long, value_name = "NAME", conflicts_with_all = ["disk", "kernel", "checksum", "initrd", "root", "cmdline"])]
     from_vm: Option<VmName>,
     /// Import a disk or CD that need not boot, for `blixard volume create --image` or `blixard vm cd insert`.
@@ -354,7 +354,7 @@ async fn from_files(node: &NodeAddress, name: &ImageName, import: &Import) -> an
 async fn show(client: &Client, image: ImageView, import: &Import) -> anyhow::Result<()> {
     let Import { base, output, .. } = import;
     let line = StatusLine::start();
-    line.set(&format!("the node is comparing image {}", image.name));
+    line.set(&format!("the host is comparing image {}", image.name));
     let compared = match ensure_comparable(&image) {
         Ok(()) => match client.compare_images(&image.name, base.as_ref()).await {
             // The key of a project may import, but not compare.

@@ -16,7 +16,7 @@ pub(super) async fn create(
 ) -> anyhow::Result<()> {
     let created = client.put_lan(&lan.name, &PutLan::new(lan, false)).await?;
     let view = wait_for_bridge(&cluster_client(client), created).await?;
-    let text = |view: &LanView| format!("network {} has {lan}. Add a VM: `--net {0}`\n", view.name);
+    let text = |view: &LanView| format!("LAN {} has {lan}. Add a VM: `--net {0}`\n", view.name);
     output.show(&view, text, |view| vec![view.name.clone()])
 }
 
@@ -27,11 +27,7 @@ pub(super) async fn delete(
 ) -> anyhow::Result<()> {
     let delete = async |name: &LanName| {
         client.delete_lan(name).await?;
-        output.show(
-            name,
-            |_| format!("network {name} is deleted\n"),
-            |_| vec![name],
-        )
+        output.show(name, |_| format!("LAN {name} is deleted\n"), |_| vec![name])
     };
     listing::for_each(names, delete).await
 }

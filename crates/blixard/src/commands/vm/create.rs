@@ -46,7 +46,7 @@ pub(in crate::commands) struct Create {
     pub(super) waiting: Waiting,
     #[command(flatten)]
     pub(super) output: Output,
-    /// Give a container this command in place of its own.
+    /// Run this command in a container instead of the image's command.
     #[arg(value_name = "COMMAND", last = true)]
     command: Vec<String>,
 }

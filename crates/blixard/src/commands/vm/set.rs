@@ -61,7 +61,7 @@ pub(in crate::commands) struct Set {
     /// Its root disk goes to the trash.
     #[arg(long, value_name = "NAME")]
     image: Option<ImageArgument>,
-    /// Set the number of virtual processors.
+    /// Set the number of CPUs.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(NEW_VCPUS_MAX)))]
     vcpus: Option<u32>,
     /// Set the memory size, as in 256M or 4G.
@@ -80,7 +80,7 @@ pub(in crate::commands) struct Set {
     /// Remove this rule of --allow. May be repeated.
     #[arg(long = "disallow", value_name = "RULE")]
     removed_rules: Vec<Allow>,
-    /// Set when a guest that ends by itself is restarted: always, never, on-failure or on-failure:LIMIT.
+    /// Set when to restart a guest that stops by itself: always, never, on-failure or on-failure:LIMIT.
     #[arg(long, value_name = "POLICY", value_parser = values::restart_policy)]
     restart: Option<RestartPolicy>,
     #[command(flatten)]
@@ -100,7 +100,7 @@ pub(in crate::commands) struct Set {
     confirmation: Confirmation,
     #[command(flatten)]
     output: Output,
-    /// Give a container this command in place of its own.
+    /// Run this command in a container instead of the image's command.
     #[arg(value_name = "COMMAND", last = true)]
     command: Vec<String>,
 }
