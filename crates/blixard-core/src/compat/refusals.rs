@@ -83,7 +83,7 @@ fn access_sentence(refusal: &AccessRefusal) -> Option<String> {
     };
     Some(format!(
         "this needs the role {required}, and client {client} has the role {role}: an admin \
-             can give it with `blixard cluster grant {key} --role {required}`"
+         can give it with `blixard cluster grant {key} --role {required}`"
     ))
 }
 
@@ -93,7 +93,7 @@ fn backup_sentence(refusal: &BackupRefusal) -> Option<String> {
     };
     Some(format!(
         "volume {volume} is not on the node of VM {vm} yet: see `blixard volume show \
-             {volume}`"
+         {volume}`"
     ))
 }
 
@@ -204,7 +204,7 @@ fn network_sentence(refusal: &NetworkRefusal) -> Option<String> {
     };
     Some(format!(
         "the published port {port} may meet {taken} of {other} on one host: choose another \
-             port, or name different nodes for both"
+         port, or name different nodes for both"
     ))
 }
 

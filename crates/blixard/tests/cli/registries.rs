@@ -183,7 +183,9 @@ fn a_tag_costs_a_pull_only_when_its_content_is_new() {
         let line = format!("image import docker.io/disk --name {name}");
         server.run_with(&env, &line, &variables).succeeds();
         let requests = server.requests().split_off(earlier);
-        let is_pull = |it: &&Request| it.method() == "GET" && it.path().contains("/manifests/");
+        let is_pull = |request: &&Request| {
+            request.method() == "GET" && request.path().contains("/manifests/")
+        };
         requests.iter().filter(is_pull).count()
     };
 

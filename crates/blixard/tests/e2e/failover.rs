@@ -133,8 +133,8 @@ impl Watched {
         eventually("a point with a write", || {
             let write_age = written_at.elapsed();
             let view = self.cluster.vm(1, "db")?;
-            let is_newer = |it: &Value| {
-                it["age_ms"]
+            let is_newer = |replica: &Value| {
+                replica["age_ms"]
                     .as_u64()
                     .is_some_and(|age| Duration::from_millis(age) < write_age)
             };

@@ -111,8 +111,9 @@ fn notifications_reach_each_kind_of_recipient_and_outlast_their_leader() {
             .collect()
     };
     let wait_for = |topic: &str, node: Value, resolved: bool| {
-        let is_it =
-            |it: &Value| it["topic"] == topic && it["node"] == node && it["resolved"] == resolved;
+        let is_it = |post: &Value| {
+            post["topic"] == topic && post["node"] == node && post["resolved"] == resolved
+        };
         eventually(topic, || messages().into_iter().find(is_it))
     };
     wait_for("disk-full", 3.into(), false);
