@@ -379,7 +379,7 @@ refuses() {
 }
 vm='name = "bad"\nimage = "base"'
 refuses vm "$vm\nmemory = \"lots\"" 'memory: .*number with a unit'
-refuses vm "$vm\nvcpus = 0" 'a VM cannot have 0 CPUs'
+refuses vm "$vm\nvcpus = 0" '0 .* are not possible'
 refuses vm "$vm\nvcpus = 1.5" 'vcpus: .*1.5'
 refuses vm "$vm\nnetwork_cards = [{ publish = [\"http\"] }]" 'network_cards\[0\].publish'
 refuses vm "$vm\nfirst_boot = { user_data = \"password: bad-secret\" }" 'cloud-config'

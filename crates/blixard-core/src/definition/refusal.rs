@@ -218,7 +218,7 @@ impl DefinitionRefusal {
             ))
             .then("use --user-data"),
             Self::VcpusOutOfRange { vcpus, max } => {
-                Explanation::invalid(format!("a VM cannot have {vcpus} CPUs"))
+                Explanation::invalid(format!("{vcpus} CPUs are not possible"))
                     .then(format!("choose 1 to {max}"))
             }
             Self::MemoryOutOfRange { mib, min, max } => {

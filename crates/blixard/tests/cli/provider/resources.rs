@@ -512,7 +512,7 @@ fn refusals_are_diagnostics_and_the_state_keeps_the_resource() {
     for (edits, reason) in [
         (json!({ "memory": "lots" }), "memory: "),
         (json!({ "vcpus": 1.5 }), "vcpus: "),
-        (json!({ "vcpus": 0 }), "a VM cannot have 0 CPUs"),
+        (json!({ "vcpus": 0 }), "are not possible"),
         (
             json!({ "network_cards": [{ "publish": ["http"] }] }),
             "network_cards[0].publish",
