@@ -142,10 +142,10 @@ fn a_pull_outlasts_limits_and_tokens_and_gives_none_to_another_host() {
     let stored = Vec::from_iter(
         requests
             .iter()
-            .filter(|it| it.header("host") == Some("storage.test")),
+            .filter(|request| request.header("host") == Some("storage.test")),
     );
     assert_eq!(
-        Vec::from_iter(stored.iter().map(|it| it.header("authorization"))),
+        Vec::from_iter(stored.iter().map(|request| request.header("authorization"))),
         [None, None]
     );
     assert_eq!(hub.lock().unwrap().token, 2);
@@ -183,7 +183,9 @@ fn a_tag_costs_a_pull_only_when_its_content_is_new() {
         let line = format!("image import docker.io/disk --name {name}");
         server.run_with(&env, &line, &variables).succeeds();
         let requests = server.requests().split_off(earlier);
-        let is_pull = |it: &&Request| it.method() == "GET" && it.path().contains("/manifests/");
+        let is_pull = |request: &&Request| {
+            request.method() == "GET" && request.path().contains("/manifests/")
+        };
         requests.iter().filter(is_pull).count()
     };
 

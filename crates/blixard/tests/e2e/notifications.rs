@@ -84,11 +84,11 @@ fn notifications_reach_each_kind_of_recipient_and_outlast_their_leader() {
             .ask(id, &["notify", "list"])?
             .as_array()?
             .iter()
-            .find(|it| it["name"] == "webhook")
+            .find(|recipient| recipient["name"] == "webhook")
             .cloned()
     };
     let failing = eventually("a failure", || {
-        webhook(&cluster, 2).filter(|it| it["failure"].is_string())
+        webhook(&cluster, 2).filter(|recipient| recipient["failure"].is_string())
     });
     assert_eq!(
         failing["failure"],
@@ -111,8 +111,9 @@ fn notifications_reach_each_kind_of_recipient_and_outlast_their_leader() {
             .collect()
     };
     let wait_for = |topic: &str, node: Value, resolved: bool| {
-        let is_it =
-            |it: &Value| it["topic"] == topic && it["node"] == node && it["resolved"] == resolved;
+        let is_it = |post: &Value| {
+            post["topic"] == topic && post["node"] == node && post["resolved"] == resolved
+        };
         eventually(topic, || messages().into_iter().find(is_it))
     };
     wait_for("disk-full", 3.into(), false);
@@ -125,7 +126,7 @@ fn notifications_reach_each_kind_of_recipient_and_outlast_their_leader() {
         server
             .posts("/vms")
             .into_iter()
-            .find(|it| it.body.starts_with(b"2 of 3 voters"))
+            .find(|post| post.body.starts_with(b"2 of 3 voters"))
     });
     assert!(thin.headers["title"].ends_with(": quorum-thin"), "{thin:?}");
     cluster.spawn(leader);
