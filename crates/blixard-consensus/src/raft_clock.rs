@@ -36,8 +36,8 @@ const SLOWDOWN_MAX: u32 = 20;
 /// Shortest heartbeat interval, in percent of a round trip: the next heartbeat is sent after the answer to the last
 /// one.
 const HEARTBEAT_PERCENT: u32 = 120;
-/// Number of measurements of which the shortest round trip to a peer counts. On a busy host some answers are late,
-/// although the peer is no farther away.
+/// Number of recent measurements that are kept. The shortest of them counts as the round trip to a peer: on a busy host
+/// some answers are late, although the peer is no farther away.
 const MEASUREMENTS: usize = 4;
 
 /// Shortest time between two turns of openraft's main loop in the leader of a large group.

@@ -30,8 +30,9 @@ impl Unanswered {
     }
 }
 
-/// Returns the node to ask next without a wait, after `asked` said that it does not lead and gave this hint. Returns no
-/// node that has said so since the last wait: the two nodes of a transfer of leadership name each other.
+/// Returns the node to ask next without a wait, after `asked` said that it does not lead and gave this hint. Returns
+/// `None` if the hinted node has said the same since the last wait: during a transfer of leadership, the old and the
+/// new leader name each other.
 fn next_to_ask(not_leading: &mut Vec<u64>, asked: u64, hint: Option<u64>) -> Option<u64> {
     not_leading.push(asked);
     hint.filter(|hint| !not_leading.contains(hint))
@@ -51,7 +52,8 @@ impl<E: Environment> Raft<E> {
     pub async fn propose(&self, command: &Command) -> Result<Outcome, ConsensusError> {
         let bytes = Bytes::from(command.encode());
         let (_counted, is_busy) = self.proposals.begin();
-        // An entry has one trace context.
+        // While many proposals are in progress, commands share a log entry. A traced command gets an entry of its own,
+        // because an entry has only one trace context.
         if is_busy && TraceContext::current().is_none() && self.may_gather(&command.change, &bytes)
         {
             return self.gather(bytes).await;
@@ -140,7 +142,7 @@ impl<E: Environment> Raft<E> {
         for proposal in proposals {
             match proposal.await {
                 Ok(more) => outcomes.extend(more),
-                // This error would say that nothing was written.
+                // `NoLeader` would tell the caller that nothing was written, but earlier commands were.
                 Err(ConsensusError::NoLeader { reason }) if !outcomes.is_empty() => {
                     return Err(ConsensusError::Unknown { reason });
                 }
@@ -269,8 +271,8 @@ impl<E: Environment> Raft<E> {
             let leader = match seen {
                 Ok(leader) => leader,
                 Err(stopped) => {
-                    // Delay the error: a caller that retries in a loop would take the time that stopping the node
-                    // needs.
+                    // Delay the error: a caller that retries in a loop would otherwise keep the CPU busy while the node
+                    // tries to stop.
                     E::sleep(RETRY_WAIT).await;
                     return Err(stopped);
                 }
@@ -338,8 +340,9 @@ impl<E: Environment> Raft<E> {
         }
     }
 
-    /// Returns the last known leader, if a request must not wait until this node hears that leader. After a restart, a
-    /// learner of a large group may hear its leader only when its lease has ended.
+    /// Returns the last known leader for a lease request in a large group, although this node has not heard from that
+    /// leader recently. After a restart, a learner of such a group may get its first heartbeat only after the learner's
+    /// own lease has ended.
     fn unheard_leader_for(
         &self,
         request: &Request<E>,

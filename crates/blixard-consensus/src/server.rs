@@ -283,7 +283,7 @@ pub(super) async fn propose_locally<E: Environment>(
     if command.len() > FRAME_BYTES_MAX / 4 {
         return Forwarded::Failed(format!("a command of {} bytes is too large", command.len()));
     }
-    // An entry that a replica cannot decode would stop it for good.
+    // A log entry that a node cannot decode would stop that node for good.
     let change = match Command::decode(&command) {
         Ok(command) => command.change,
         Err(error) => {
@@ -304,7 +304,7 @@ pub(super) async fn propose_locally<E: Environment>(
     .await
     {
         Ok(Ok(written)) => written,
-        // There is no entry for the caller to wait for.
+        // The gate has refused the command, so no entry was written. With index 0, the caller waits for nothing.
         Ok(Err(rejection)) => return Forwarded::Done((0, Err(rejection))),
         Err(_) => return no_majority(),
     };

@@ -8,11 +8,12 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of entries in one append request. openraft limits a batch by this number.
 pub(super) const APPEND_ENTRIES_MAX: u64 = 512;
 
-/// Time limit for the answer to a heartbeat, on a LAN. The buffers of two home uplinks hold a second.
+/// Time limit for the answer to a heartbeat, on a LAN. Under load, the buffers of two home uplinks delay packets by a
+/// second.
 pub(super) const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Returns the limit that openraft's runtime has to give a request in place of `wanted`, so that a heartbeat has its
-/// time. Votes have shorter limits of their own.
+/// Returns the time limit that openraft's runtime gives a request in place of `wanted`. It is at least
+/// `HEARTBEAT_TIMEOUT`, so that openraft does not cut a heartbeat short. Votes have shorter limits of their own.
 pub fn request_timeout(wanted: Duration) -> Duration {
     wanted.max(HEARTBEAT_TIMEOUT)
 }
@@ -36,9 +37,9 @@ pub struct RaftConfig {
 
 impl Default for RaftConfig {
     fn default() -> Self {
-        // With these values, a new leader is elected within half a second on a LAN: the lease of the old one lasts for
-        // the longest timeout, and the candidates wait for another one. Voters extend their timeouts by themselves when
-        // heartbeats arrive less regularly.
+        // With these values, a new leader is elected within half a second on a LAN: the lease of the old leader lasts
+        // for `election_max_ms`, and candidates then wait for one more election timeout. Voters extend their timeouts
+        // by themselves when heartbeats arrive less regularly.
         Self {
             heartbeat_ms: 50,
             election_min_ms: 200,
@@ -63,8 +64,8 @@ pub fn settings(config: RaftConfig) -> openraft::Config {
         enable_pre_vote: Some(true),
         // In simulations, a restarted leader that resumed its leadership violated Raft's guarantees.
         enable_leader_restore: Some(false),
-        // A host that was restored from an older copy has a shorter log than before. That must not stop the leader,
-        // and then the next one. The leader brings such a node up to date and logs a message.
+        // A host that was restored from an older copy has a shorter log than before. That must not stop the leader, and
+        // each later leader in turn. The leader brings such a node up to date and logs a message.
         allow_log_reversion: Some(true),
         ..Default::default()
     }

@@ -151,8 +151,8 @@ impl<E: Environment> Raft<E> {
         }
     }
 
-    /// Asks the process behind a member's key for its random number. None when no process answers within
-    /// [`PROCESS_TIMEOUT`].
+    /// Asks a member for its incarnation: a random number that changes with each restart of its process. Returns `None`
+    /// when no process answers within [`PROCESS_TIMEOUT`].
     pub async fn process_of(&self, peer: EndpointId) -> Option<u64> {
         let deadline = E::now() + PROCESS_TIMEOUT;
         let asking = network::ask::<E, _>(&*self.link, peer, &Request::<E>::Process, deadline);
@@ -298,7 +298,7 @@ pub(super) fn monitor<E: Environment>(
     voters: Voters,
     running: watch::Sender<()>,
 ) {
-    // The other metrics change with each heartbeat.
+    // `server_metrics` wakes this task rarely. The full `metrics` change with each heartbeat.
     let mut seen = raft.server_metrics();
     E::spawn(async move {
         let (mut term, mut leader) = {

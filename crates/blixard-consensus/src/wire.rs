@@ -23,7 +23,7 @@ pub(super) const SNAPSHOT_BYTES_MAX: u64 = 1 << 30;
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 /// Free space in a read buffer, and so the most that is read ahead.
 const READ_AHEAD_BYTES: usize = 64 << 10;
-/// The same before a frame has begun. Most frames are small, and the leader has streams to all members.
+/// Free space in an empty read buffer. Most frames are small, and the leader has streams to all members.
 const FIRST_READ_BYTES: usize = 1 << 10;
 
 /// First byte of a stream of append requests. The first byte says what the stream carries.
@@ -50,7 +50,7 @@ pub(super) enum Request<E: Environment> {
     ReadIndex,
     /// Asks for the receiver's round trips to its connected peers, in microseconds.
     RoundTrips,
-    /// Asks for the random number of the receiver's process.
+    /// Asks for the receiver's incarnation: a random number that changes with each restart of its process.
     Process,
     /// Asks how many bytes the receiver has of an interrupted snapshot.
     SnapshotHeld(SnapshotHash),

@@ -22,7 +22,8 @@ const BATCH_BYTES: usize = 512 << 10;
 /// A request on the wire. The reader drops it after the answer.
 pub(super) struct Sent {
     pub(super) transfer_time: Duration,
-    /// Its drop tells the writer of the answer.
+    /// Dropping this sender tells the writer that the answer has arrived. Only the last request of a paced write has
+    /// one.
     answered: Option<oneshot::Sender<()>>,
 }
 
@@ -37,6 +38,8 @@ pub(super) async fn write_appends<E: Environment>(
     let mut input = input.fuse();
     let mut out = BytesMut::new();
     while let Some(first) = input.next().await {
+        // Only writes to the learners of a large group are paced. Such a write holds a permit until its answer arrives
+        // or is overdue, and a pause follows.
         let paced = match to.pause() {
             Some(pause) => Some((pause, learners.await_answer().await)),
             None => None,

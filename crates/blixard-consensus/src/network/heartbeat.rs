@@ -1,9 +1,9 @@
 //! Sends one heartbeat, and waits for its answer also on a full link.
 //!
-//! openraft would wait for one heartbeat interval. A queue of that length would then cost the leader all its answers, and
-//! with them its leases and its leadership. So the wait is longer. openraft sends no other heartbeat in that time, and the
-//! member must not take that for silence, so the same one is repeated. An answer to any of them counts: each has left
-//! after the time that openraft records for it.
+//! openraft would wait for one heartbeat interval. If packets queue on the link for that long, every answer comes too
+//! late, and the leader loses its lease and its leadership. So the wait here is longer. openraft sends no other
+//! heartbeat in that time, and the member must not take that for silence, so the same heartbeat is repeated. An answer
+//! to any repetition counts: each was sent after the time that openraft records for the heartbeat.
 
 use std::io;
 use std::time::Duration;
@@ -21,7 +21,8 @@ use crate::link::Link;
 use crate::settings::{HEARTBEAT_TIMEOUT, request_timeout};
 use crate::wire::Request;
 
-/// Time between two repetitions for a voter, in the time limits that openraft suggests. It is about two intervals.
+/// Time between two repetitions for a voter, as a multiple of the time limit that openraft suggests for the call. The
+/// result is about two heartbeat intervals.
 const REPEAT_TIMES: u32 = 3;
 
 impl<E: Environment> Peer<E> {

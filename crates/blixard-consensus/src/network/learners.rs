@@ -28,7 +28,7 @@ const CREDIT: Duration = Duration::from_millis(64);
 pub(super) const AWAITED_MAX: usize = 32;
 /// Time after which a learner no longer counts as awaited. It may be far away, or gone.
 const AWAITED_FOR: Duration = Duration::from_millis(100);
-/// That time grows by a second for this many bytes.
+/// `AWAITED_FOR` grows by a second for each this many bytes of a send.
 const AWAITED_BYTES_PER_S: f64 = (256 << 10) as f64;
 /// Most learners of a large group that get a snapshot at a time. Each takes megabytes of buffers.
 const SNAPSHOTS_MAX: usize = 8;
@@ -71,7 +71,7 @@ impl Learners {
         }
     }
 
-    /// Waits until one more answer may be awaited.
+    /// Waits until fewer than `AWAITED_MAX` answers are outstanding. The permit counts as one until it is dropped.
     pub(super) async fn await_answer(&self) -> SemaphorePermit<'_> {
         self.awaited
             .acquire()

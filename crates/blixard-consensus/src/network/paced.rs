@@ -4,7 +4,8 @@
 //! each heartbeat, and a later call picks its answer up. Calls in between return nothing until they are dropped, because
 //! each answer costs openraft a search through all members.
 //!
-//! A request of openraft's replication may look like a heartbeat. That call has no time limit, so each has to end.
+//! A request of openraft's replication may look like a heartbeat. openraft sets no time limit for such a call, so
+//! `paced_heartbeat` must return by itself, even if no caller drops it.
 
 use std::time::{Duration, Instant};
 
@@ -31,7 +32,7 @@ type Answered<E> = (
 #[derive(Default)]
 pub(super) struct PacedHeartbeat<E: Environment> {
     sent_at: Option<Instant>,
-    /// Entry that it names, and its answer, until that is picked up.
+    /// The `prev_log_id` of the heartbeat, and the receiver of its answer. `None` once a call has picked the answer up.
     awaited: Option<(Option<LogId>, oneshot::Receiver<Answered<E>>)>,
 }
 
@@ -62,7 +63,8 @@ impl<E: Environment> Peer<E> {
             if let Ok((answer, stream)) = answered {
                 self.stream = stream;
                 let answer = answer?.into_stream_result(known, known);
-                // openraft takes a refusal for that of the entry which it names now.
+                // openraft would take a refusal as the answer to the present request. So a refusal of an earlier
+                // heartbeat with another `prev_log_id` is dropped, and a new heartbeat is sent.
                 if answer.is_ok() || named == known {
                     return Ok(answer);
                 }

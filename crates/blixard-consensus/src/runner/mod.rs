@@ -27,7 +27,8 @@ pub use locks::{DiskLock, DiskLocks, HeldLocks};
 
 /// Minimum time between two reads of the state, and between two tries to reach the leader.
 const POLL_WAIT_MIN: Duration = Duration::from_millis(50);
-/// That time for each VM and step of the node, so that the reads take a small share of a CPU.
+/// Time between two reads of the state, for each VM or step of the node, if that adds up to more than `POLL_WAIT_MIN`.
+/// The reads then take a small share of a CPU.
 const POLL_WAIT_PER_ITEM: Duration = Duration::from_micros(200);
 /// Least time between two checks of the facts that a step waits for.
 const FACTS_EVERY: Duration = Duration::from_millis(500);
@@ -143,8 +144,8 @@ impl<A: Clone + Send + 'static, E: Environment> Runner<A, E> {
         Box::pin(self.clone().repeat(step, attempt, hurry))
     }
 
-    /// Repeats a step until it is dropped, also after a success. The state may list it again before the runner has seen
-    /// it disappear.
+    /// Repeats a step until the runner drops it, also after a success: the state may remove a finished step and list it
+    /// again between two reads of the runner.
     async fn repeat(
         self,
         step: NodeStep,
@@ -208,6 +209,7 @@ impl<A: Clone + Send + 'static, E: Environment> Runner<A, E> {
             .read(|state| state.awaited_facts(step, self.node()))
     }
 
+    /// Waits until the facts that a step waits for differ from `facts`. Never returns for a step without such facts.
     async fn await_change(&self, step: NodeStep, facts: Option<AwaitedFacts>) {
         if facts.is_none() {
             return std::future::pending().await;
@@ -231,7 +233,7 @@ impl<A: Clone + Send + 'static, E: Environment> Runner<A, E> {
         }
     }
 
-    /// Changes what a step is said to be doing.
+    /// Updates the activity that users see for a step.
     pub fn show(&self, step: NodeStep, change: impl FnOnce(&mut Option<A>)) {
         if let Some(status) = self.statuses().get_mut(&step) {
             change(&mut status.activity);

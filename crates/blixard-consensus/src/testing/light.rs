@@ -115,7 +115,8 @@ impl LightMembers {
         Ok(())
     }
 
-    /// Decodes a request. It lacks all blocks but the last one if another member has received its entries.
+    /// Decodes a request. If another member has received its entries before, only the last compressed block is
+    /// expanded, so the result lacks the earlier entries.
     fn expand(&self, frame: &[u8]) -> io::Result<AppendEntriesRequest<Group<Real>>> {
         let mut received = Received::decode(frame)?;
         received
