@@ -16,7 +16,8 @@ const CHECKSUM: std::ops::Range<usize> = 148..156;
 /// Most bytes of all extended headers of one entry, and their highest number.
 const EXTENSION_BYTES_MAX: u64 = 256 << 10;
 const EXTENSIONS_MAX: usize = 8;
-/// Most size of all extended headers of an archive. No other limit counts the records that are ignored.
+/// Maximum total size of the extended headers of an archive. Without this limit, records that the reader ignores would
+/// count against no limit.
 const ALL_EXTENSIONS_MIB_MAX: u64 = 256;
 /// Longest path on Linux.
 const PATH_BYTES_MAX: usize = 4095;
@@ -79,7 +80,7 @@ pub(crate) fn decompressed<'a>(file: impl Read + 'a) -> io::Result<Box<dyn Read 
     let mut input = BufReader::with_capacity(64 << 10, file);
     Ok(match input.fill_buf()? {
         [0x1f, 0x8b, ..] => Box::new(flate2::bufread::MultiGzDecoder::new(input)),
-        // The second kind of frame is one to skip.
+        // zstd. The second pattern is a skippable frame, with which a stream may begin.
         [0x28, 0xb5, 0x2f, 0xfd, ..] | [0x50..=0x5f, 0x2a, 0x4d, 0x18, ..] => {
             Box::new(zstd::stream::read::Decoder::with_buffer(input)?)
         }

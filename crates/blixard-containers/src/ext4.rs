@@ -50,9 +50,10 @@ impl Usage {
     fn add(&mut self, tree: &Tree) {
         let mut counted = BTreeSet::new();
         for step in tree.walk() {
-            // The blocks of a large folder may be half empty.
+            // A directory entry takes its name and at most 12 more bytes. It counts twice, because the blocks of a
+            // large folder may be half empty.
             self.bytes += 2 * (step.name.len() as u64 + 12);
-            // The image of busybox has one program with 400 names.
+            // Hard links share an inode, which counts once. The image of busybox has one program with 400 names.
             if !counted.insert(step.id) {
                 continue;
             }

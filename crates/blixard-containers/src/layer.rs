@@ -1,7 +1,8 @@
 //! Applies a layer to the tree of the layers below it.
 //!
-//! A whiteout, `.wh.NAME`, removes a file of a lower layer, and `.wh..wh..opq` empties a folder of one. They may stand
-//! anywhere in their archive, so all of them are applied before the files of their layer.
+//! A whiteout, `.wh.NAME`, removes a file of a lower layer, and `.wh..wh..opq` removes all that lower layers have put
+//! into its folder. Whiteouts may stand anywhere in their archive, so all of them are applied before the files of their
+//! layer.
 
 use std::io::{self, Read};
 
@@ -130,9 +131,9 @@ pub(crate) fn apply(input: impl Read, tree: &mut Tree, store: Store<'_>) -> anyh
     Ok(())
 }
 
-/// Returns the bytes that an entry keeps in memory, beyond those of any entry.
+/// Returns the bytes of memory that the path, link target and attributes of an entry take.
 fn size_of_names(entry: &Entry) -> usize {
-    /// Size of an item of a map, or of the first node of one.
+    /// Memory that the map takes for one attribute. The first attribute allocates a whole node of the map.
     const ATTRIBUTE_BYTES: usize = 512;
     let target_bytes = match &entry.kind {
         EntryKind::Link(target) | EntryKind::HardLink(target) => target.len(),

@@ -49,7 +49,8 @@ pub enum Content {
     },
 }
 
-/// Merged layers. Blocking work outlives a dropped future, so the turn goes wherever they go.
+/// Merged layers, with the permit of `TURN`. Blocking work continues after its future is dropped, so the permit stays
+/// with the layers, and not with the future.
 struct Merged {
     container: Container,
     turn: SemaphorePermit<'static>,
@@ -83,7 +84,8 @@ impl Pull {
             Err(error) => error,
         };
 
-        // After other failures, the next attempt can use the layers.
+        // These errors blame the image, so its layers are of no further use. After other failures, the next attempt can
+        // use the layers.
         if let Some(ErrorCode::InvalidRequest | ErrorCode::Conflict | ErrorCode::Damaged) =
             ImageError::find_in(&error).map(|cause| cause.code)
         {

@@ -51,7 +51,7 @@ pub(crate) struct Process {
     pub(crate) stop_signal: String,
     #[serde(deserialize_with = "or_default")]
     pub(crate) healthcheck: HealthCheck,
-    /// Program and arguments that run a line.
+    /// Shell, with its arguments, that runs the command line of a `CMD-SHELL` health check.
     #[serde(deserialize_with = "or_default")]
     pub(crate) shell: Vec<String>,
 }

@@ -48,7 +48,7 @@ impl Spool {
         })
     }
 
-    /// Adds a file's content. It is refused by its size, before any of it is read.
+    /// Adds a file's content. A file that does not fit is refused before any of it is read.
     pub(crate) fn add(&mut self, content: &mut dyn Read, bytes: u64) -> anyhow::Result<Extent> {
         let extent = Extent {
             start: self.bytes,

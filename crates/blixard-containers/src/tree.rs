@@ -38,7 +38,7 @@ pub(crate) enum Kind {
 }
 
 pub(crate) struct Tree {
-    /// Includes those that no name leads to any more.
+    /// All inodes, including those of removed or replaced files.
     inodes: Vec<Inode>,
     entries: usize,
     names_bytes: usize,
@@ -202,7 +202,8 @@ impl Tree {
         Ok(())
     }
 
-    /// Adds a file, in place of the one that has its path. A folder in place of a folder keeps the content of that.
+    /// Adds a file, and replaces any file at that path. A folder that is added over a folder changes only the metadata:
+    /// the content stays.
     pub(crate) fn add(&mut self, path: &str, inode: Inode) -> Result<(), ImageError> {
         let is_folder = matches!(inode.kind, Kind::Folder(_));
         let names = names_of(path);

@@ -1,6 +1,6 @@
 //! Writes the settings of the workload for the guest's init, as assignments for a shell.
 //!
-//! Init reads those of the VM afterwards, and puts both into the configuration of crun. So most values are JSON, or
+//! Init then reads the VM's own settings, and puts both into the configuration of crun. So most values are JSON, or
 //! items of a JSON list that each begin with a comma.
 
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use crate::users;
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Largest list of users or groups that is read.
 const ACCOUNTS_BYTES_MAX: u64 = 4 << 20;
-/// Longest time of a health check that counts, in seconds, and its most retries.
+/// Upper limit for the times of a health check, in seconds, and for its retries. Larger values are cut to it.
 const CHECK_VALUE_MAX: u64 = 1 << 20;
 
 /// Returns the assignments.
@@ -132,6 +132,7 @@ fn health_check(process: &Process) -> Vec<(&'static str, String)> {
     let interval = seconds(check.interval, 30);
     let start_interval = seconds(check.start_interval, 5).min(interval);
     let retries = in_units(check.retries, 1, 3);
+    // Time after which a workload that has never passed its check counts as unhealthy.
     let patience = seconds(check.start_period, 0) + retries * interval;
     vec![
         ("check", items(arguments)),

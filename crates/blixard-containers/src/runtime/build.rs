@@ -15,8 +15,8 @@ use crate::archive::{self, Archive, EntryKind};
 
 pub(super) const PACKAGES: &str = include_str!("packages.txt");
 pub(super) const EARLY_INIT: &str = include_str!("files/early-init.sh");
-/// Drivers for the disks, the network, entropy, the balloon, the power button and the seed disk. A kernel that lacks
-/// the file of one has it built in.
+/// Drivers for the disks, the network, entropy, the balloon, the power button and the seed disk. If the package of the
+/// kernel has no file for a module, that driver is built in.
 pub(super) const MODULES: [&str; 10] = [
     "virtio_mmio",
     "virtio_blk",
@@ -66,7 +66,7 @@ fn has_name(path: &str, pattern: &str) -> bool {
         Some(prefix) => name.starts_with(prefix),
         None => name == pattern,
     };
-    // Manuals, settings and scripts for the service have the names of their programs.
+    // Skips manuals, settings and service scripts, which have the same file names as their programs.
     is_match && path.starts_with("usr/") && !path.starts_with("usr/share/")
 }
 

@@ -30,7 +30,8 @@ use crate::spool::Spool;
 use crate::tree::{Inode, Kind, Tree};
 use index::Mirror;
 
-/// Files in the cache. The last one names the sources of the others, and is missing while they change.
+/// Files in the cache. `SOURCES` identifies the recipe and the package index from which the other files were built. It
+/// is missing while they are replaced.
 const KERNEL: &str = "kernel";
 const INITRD: &str = "initrd";
 const PROGRAMS: &str = "programs.tar";
@@ -102,6 +103,7 @@ impl Runtime {
         let mirror = Mirror::new(downloader, mirror, architecture);
         if let Err(error) = update(&mirror, &folder).await {
             let error = error.context("get the kernel for containers from Debian");
+            // The cached runtime can stand in only if it is complete and was built by the same recipe.
             if !sources_of(&folder).starts_with(&recipe()) {
                 return Err(error);
             }
@@ -164,7 +166,7 @@ fn open(folder: &Path, name: &str) -> anyhow::Result<File> {
     File::open(folder.join(name)).with_context(|| format!("open {name} in {}", folder.display()))
 }
 
-/// Names everything but the packages that decides the content of the cache.
+/// Returns a digest of all inputs of the cached runtime, except for the downloaded packages.
 fn recipe() -> String {
     let parts = [
         env!("CARGO_PKG_VERSION"),
@@ -193,7 +195,8 @@ async fn update(mirror: &Mirror<'_>, folder: &Path) -> anyhow::Result<()> {
     let folder = folder.to_owned();
     tokio::task::spawn_blocking(move || {
         let built = build::build(&packages)?;
-        // The mark of a first runtime does not exist yet.
+        // Without `SOURCES`, a cache that is replaced only in part is never used. Before the first build, there is no
+        // file to remove.
         let _ = fs::remove_file(folder.join(SOURCES));
         replace(&folder, KERNEL, &built.kernel)?;
         replace(&folder, INITRD, &built.initrd)?;

@@ -10,7 +10,7 @@ const BEGIN_TEXT: &str = "-----BEGIN PGP SIGNED MESSAGE-----";
 const BEGIN_SIGNATURE: &str = "-----BEGIN PGP SIGNATURE-----";
 /// First bytes of a usable signature: version 4, of a text, by EdDSA.
 const HEAD: [u8; 3] = [4, 1, 22];
-/// Debian's files have three. Each attempt reads the whole text.
+/// Maximum number of signatures that are tried, because each attempt hashes the whole text. Debian's files have three.
 const SIGNATURES_MAX: usize = 16;
 
 /// Returns the lines that the key has signed, or none if it has not. No other part of the text may be trusted.
@@ -39,7 +39,7 @@ pub(super) fn signed_lines<'a>(text: &'a str, key: &[u8; 32]) -> Option<Vec<&'a 
     None
 }
 
-/// Takes a number of some bytes, the highest one first.
+/// Takes a big-endian number of this many bytes.
 fn next_number(rest: &mut &[u8], bytes: usize) -> Option<usize> {
     let digits = rest.split_off(..bytes)?;
     Some(
