@@ -491,8 +491,9 @@ pub enum Change {
 }
 
 impl Change {
-    /// Returns the VM of a change that leaves the plans for all other VMs, and for images, as they are. The exception
-    /// is the [successor](crate::State::successor_of) of a VM that the change removes.
+    /// Returns the only VM that this change concerns: the plans for all other VMs, and for images, stay as they are.
+    /// Returns `None` if the change may concern more. A change that removes the VM also concerns its
+    /// [successor](crate::State::successor_of).
     #[doc(hidden)]
     pub fn only_vm(&self) -> Option<VmId> {
         match self {

@@ -16,10 +16,12 @@ impl State {
         admins.next().is_some_and(|admin| admin.key == key) && admins.next().is_none()
     }
 
-    /// Removes grants of a key. A key without any loses its address in the private network.
+    /// Removes the grants of a key for which `keeps` returns false. A key without any role left loses its address in
+    /// the private network.
     pub(crate) fn retain_grants_of(&mut self, key: EndpointId, keeps: impl Fn(&RoleGrant) -> bool) {
         if let Some(known) = self.teams.keys.get_mut(&key) {
             known.grants.retain(keeps);
+            // The identity is kept only while the key has a grant from single sign-on.
             if known.grants.iter().all(|grant| grant.rule.is_none()) {
                 known.identity = None;
             }
@@ -74,7 +76,8 @@ pub(crate) fn grant_client(state: &mut State, client: &Client, at: UnixMs) -> Ou
             ..client.clone()
         },
     );
-    // The permanent role replaces one that would end.
+    // The permanent role replaces an admin's temporary grant for the whole cluster. Grants for a project, and those
+    // from single sign-on, stay.
     state.retain_grants_of(key, |grant| grant.project.is_some() || grant.rule.is_some());
     Ok(Answer::Done)
 }

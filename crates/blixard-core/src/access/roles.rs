@@ -31,7 +31,8 @@ impl State {
         Rights::of(&self.grants_of(key), now)
     }
 
-    /// Returns the roles of a key by all its grants that the leader has not removed.
+    /// Returns the roles of a key by all its recorded grants, including expired ones that the leader has not removed
+    /// yet.
     pub fn recorded_rights_of(&self, key: EndpointId) -> Rights {
         self.rights_of(key, UnixMs(0))
     }

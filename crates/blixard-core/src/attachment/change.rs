@@ -100,7 +100,8 @@ fn check_takes_disks(state: &State, vm: &Vm) -> Checked {
     Ok(())
 }
 
-/// Checks that a VM may read a point. The node that proposes a backup has read its manifest.
+/// Checks that a VM may read a point. The state does not list backups, so for a backup it relies on the proposing node,
+/// which has read the manifest.
 fn check_readable(state: &State, vm: &Vm, attachment: &Attachment) -> Checked {
     vm.name.check_same_project(&attachment.vm)?;
     if attachment.volumes.len() > VOLUMES_PER_VM_MAX {

@@ -14,8 +14,9 @@ fn retry_ms(policy: &BackupPolicy) -> u64 {
     policy.every.interval_ms().min(BACKUP_RETRY_MS_MAX)
 }
 
-/// Returns the time of the newest point, as far as the point before it vouches for that. One point under a clock that is
-/// far ahead would otherwise let all points of an earlier schedule expire.
+/// Returns the time from which a retention counts: `now`, but at most two schedule intervals after the last point
+/// before `now`. Otherwise, one point that was made while a clock was far ahead would let all points of an earlier
+/// schedule expire.
 pub(crate) fn credible_time(
     points: impl Iterator<Item = (UnixMs, Schedule)>,
     now: UnixMs,
@@ -41,7 +42,8 @@ impl VmPoints {
         (last.target == policy.target).then_some(last.point.created_at)
     }
 
-    // These compare for equality and distance, so that a clock that was once far ahead does not end all backups.
+    // This function and the next test whether periods are equal and how far times are apart, never which time is later.
+    // Otherwise, a time that was recorded while a clock was far ahead would stop all further backups.
     fn is_backup_due(&self, policy: &BackupPolicy, now: UnixMs) -> bool {
         if let Some(last) = self.last_backup_for(policy)
             && policy.every.period(last) == policy.every.period(now)
@@ -58,7 +60,8 @@ impl VmPoints {
             return false;
         };
         let period = schedule.period(now);
-        // The next backup ends a verification, which therefore has the most time just after a backup.
+        // A backup cancels a running verification, so a verification has the most time just after a backup. It waits if
+        // this period has had no backup yet, and will have one.
         let awaits_backup = schedule.period(backup_at) != period
             && schedule.period(policy.every.next_after(backup_at)) == period;
         let last = self.last_verification.as_ref();
@@ -148,8 +151,8 @@ impl State {
         }
     }
 
-    /// Returns the positions of the scheduled backups of a VM that may be deleted. Each has its time, and the policy
-    /// under which it was made. They must be sorted, the newest first.
+    /// Returns the indexes in `backups` of the scheduled backups that may be deleted. `backups` has the time of each
+    /// backup and the policy under which it was made, and must be sorted, the newest first.
     ///
     /// A backup keeps that policy, so that an operator cannot shorten its life. Only an admin's change of the retention
     /// applies to earlier backups.
@@ -189,7 +192,8 @@ impl State {
 }
 
 impl BackupPolicy {
-    /// Returns how many scheduled backups with these times the retention deletes after the next one.
+    /// Returns how many of the scheduled backups with these times the retention will delete once the next backup is
+    /// made.
     #[doc(hidden)]
     pub fn count_expiring(&self, mut times: Vec<UnixMs>, now: UnixMs) -> usize {
         let last = times.iter().max();

@@ -34,7 +34,8 @@ impl State {
 }
 
 pub(crate) fn add_target(state: &mut State, name: &TargetName, target: &BackupTarget) -> Outcome {
-    // All releases of a cluster must give the same answer. A node gives the better one before it proposes.
+    // Below level 4, nodes of earlier releases apply this command too, and all nodes must give the same refusal. Users
+    // still get the more exact one, because a node calls `check_new_target` before it proposes.
     if state.level < FeatureLevel::FOURTH
         && target.check().is_ok()
         && check_known_target(state, name, target).is_err()
@@ -96,7 +97,8 @@ pub(crate) fn remove_target(state: &mut State, name: &TargetName) -> Outcome {
         .into());
     }
 
-    // Only the VM's node knows whether a restore has already replaced the disk.
+    // A restore cannot be cancelled here like the other jobs: only the VM's node knows whether it has already replaced
+    // the disk.
     let mut jobs = state.points.vms.values().flat_map(|points| &points.jobs);
     if jobs.any(|job| job.task.target() == Some(name) && !job.task.is_background()) {
         return Err(BackupRefusal::InUseByRestore {

@@ -28,7 +28,7 @@ impl Architecture {
         Self::Amd64
     };
 
-    /// Returns true for the one that formats leave out.
+    /// Returns true for x86-64, the default, which serialized records omit.
     pub fn is_default(&self) -> bool {
         *self == Self::default()
     }

@@ -126,8 +126,9 @@ impl RaftView {
         self.has_majority_after(step, |id| self.is_healthy(id))
     }
 
-    /// Returns true if a majority of the voters that remain after a step has answered since the step was planned. A voter
-    /// counts as healthy for seconds after its death, so [`State::plan_membership`] alone could give up the majority.
+    /// Returns true if a majority of the voters that remain after a step has answered since the step was planned. A
+    /// voter counts as healthy for seconds after its death, so a step of [`State::plan_membership`] could otherwise
+    /// leave the group without a live majority.
     pub fn is_confirmed(&self, step: &MembershipStep, planned_ago_ms: u64) -> bool {
         // A promotion takes no vote away.
         if matches!(step, MembershipStep::Promote(_)) {

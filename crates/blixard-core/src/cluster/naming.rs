@@ -25,7 +25,7 @@ impl State {
         label.or(self.host_names.get(&id)).map(String::as_str)
     }
 
-    /// Returns the name of a node's host, unless another host has the same name.
+    /// Returns the name of a node, unless another node has the same name.
     pub fn unique_node_name(&self, id: NodeId) -> Option<&str> {
         let name = self.node_name(id)?;
         let mut others = self.nodes.keys().filter(|other| **other != id);

@@ -164,7 +164,8 @@ impl Change {
             || volumes.iter().any(|volume| volume.pool.is_some())
     }
 
-    /// Returns true if a change of a released kind has a name that those releases cannot decode.
+    /// Returns true if a kind of change from below level 4 has a name with a project, which the releases of those
+    /// levels cannot decode.
     fn has_name_with_project(&self) -> bool {
         match self {
             Self::CreateVm { name, .. } => name.is_qualified(),

@@ -120,7 +120,8 @@ pub(crate) fn report_image_of_copy(
     Ok(Answer::Done)
 }
 
-/// Returns that event for the end of a job. The command of an update has had its own.
+/// Returns the event for a change of image at the end of a restore. Returns `None` for an update, whose command has
+/// already caused that event.
 pub(crate) fn image_event_of_job(
     state: &State,
     vm: VmId,
@@ -142,6 +143,7 @@ fn is_other_usable_image(state: &State, id: VmId, image: ImageId) -> bool {
     vm.image() != image && state.check_can_use_image(vm, image).is_ok()
 }
 
+/// Records a container's image before its first change. Copies without a stamp lie on that image.
 fn remember_first_image(state: &mut State, id: VmId) {
     let present = state.vms[&id].image();
     state.storage.first_images.entry(id).or_insert(present);

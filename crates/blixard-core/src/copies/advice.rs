@@ -143,7 +143,8 @@ fn way_to_doubtful_volume(
     Some(ways.join("; "))
 }
 
-/// Returns the failure of a pool for which the promotion of a group waits, because a disk has left the group since.
+/// Returns the failure of a pool that holds up the promotion of a group, if the disk in that pool has left the group
+/// since the promotion began, as a detached volume has.
 pub(super) fn obstacle_of_promotion(state: &State, group: &DiskGroup) -> Option<String> {
     let promotion = state.promotion_of(group)?;
     let promotions = state.storage.promotions.iter();

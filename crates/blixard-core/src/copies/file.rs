@@ -27,7 +27,8 @@ pub struct StampFile {
 pub struct FoundStamps {
     /// The file beside the data.
     pub beside: Option<StampFile>,
-    /// The last stamp that the node has written, from its data directory. A pool that returns old differs from it.
+    /// The note: the last stamp that the node has written, kept in its data directory. If a pool returns with old
+    /// content, the stamp in `beside` is behind the note.
     pub noted: Option<Stamp>,
 }
 
@@ -85,12 +86,14 @@ impl FoundStamps {
         self.stamp().is_none_or(|stamp| stamp.is_behind(noted))
     }
 
-    /// Returns true if the data is from before its first stamp, which the node has written since.
+    /// Returns true if the node has noted a stamp, but the data has none: the data has gone back to before its first
+    /// stamp.
     pub fn has_lost_its_stamp(&self) -> bool {
         self.beside.is_none() && self.noted.is_some()
     }
 
-    /// Returns the content that a point would overwrite in a replica. The part of a first copy has none.
+    /// Returns the stamp of the content that a new point would overwrite in a replica. Returns `None` if the replica
+    /// has no complete content, as during its first copy.
     pub fn overwritten(&self, disk: DiskId, has_point: bool) -> Option<Stamp> {
         if self.has_lost_its_stamp() || (self.beside.is_none() && has_point) {
             return Some(Stamp::of_unstamped(disk));
@@ -103,7 +106,8 @@ impl FoundStamps {
         if !self.has_gone_back() {
             return planned;
         }
-        // No node has a record of the changes since this content, and the planned instant is later than the content.
+        // The data has gone back, so `planned` does not describe it: no node has a record of the changes since this
+        // content, and the planned instant is too late. The unused mark keeps a source from sending only such changes.
         PointInfo {
             mark: unused,
             at: self.stamp().map(Stamp::at).unwrap_or_default(),
@@ -117,7 +121,8 @@ impl FoundStamps {
             return recorded.map(|point| ReplicaCopy { point, stamp: None });
         }
         let stamp = self.stamp()?.clone();
-        // A pool may return from the time at which the replica was still the disk itself.
+        // The file has no point if the pool has returned with content from the time when this replica was still the
+        // disk itself.
         let point = self.beside.as_ref()?.point;
         Some(ReplicaCopy {
             point: point.unwrap_or_else(|| PointInfo::new(stamp.unused_mark(), stamp.at)),

@@ -1,7 +1,10 @@
 //! The stamps that the node of a disk writes, and their reports.
 //!
 //! A node writes a stamp first, and reports it afterwards. It reports when a guest begins or ends, and when a branch
-//! begins. Points come too often for the log, so the data directory notes them.
+//! begins. The stamps of points change too often for Raft's log, so the node only notes them in its data directory.
+//!
+//! A stamp is open while a guest may write to the disk, and closed otherwise. A branch is an unbroken line of writes: a
+//! new one begins whenever a disk continues from a copy, and after a crash of the host.
 
 use super::file::{FoundStamps, StampFile};
 use super::images::{check_image_of_copy, image_for_stamp};
@@ -24,7 +27,7 @@ pub struct Occasion {
 
 #[doc(hidden)]
 impl State {
-    /// Returns the use that a disk may have now.
+    /// Returns `AtRest` if nothing can write to a disk now, and otherwise `Open`.
     pub fn use_of(&self, disk: DiskId) -> DiskUse {
         let group = self.disk_group(self.group_id_of(disk));
         match group.and_then(|group| self.version_at_rest(&group)) {
@@ -80,7 +83,8 @@ impl State {
             return Err(StampReport::Outdated(newest.cloned().unwrap_or(stamp)));
         }
 
-        // After a crash, nothing proves that the disk has all points which were taken of it.
+        // A stamp that is still open from an earlier boot means that the host has crashed. The disk may then lack
+        // writes that its points already have, so a new branch begins.
         let opened_in = found.beside.as_ref().and_then(|file| file.opened_in);
         if stamp.is_open() && opened_in != Some(occasion.boot) {
             stamp = begin_branch(self, disk, Some(&stamp), None, occasion);
@@ -139,13 +143,15 @@ impl State {
         Some(begin_branch(self, disk, origin, displaced, occasion))
     }
 
-    /// Returns false if the copy of a promotion has gone back since it was chosen. Its node then promotes the copy with
-    /// the stamp and the note that it has, so that the disk counts as outdated until a user has chosen again.
+    /// Returns false if the replica that was chosen for a promotion has gone back to older content since, because its
+    /// pool was away. Its node then promotes the replica without changing its stamp or the noted stamp, so that the
+    /// disk counts as outdated until a user has chosen again.
     pub fn is_as_chosen(&self, disk: DiskId, found: &FoundStamps) -> bool {
         !(stamp::is_promotion_interrupted(self, disk) && found.has_gone_back())
     }
 
-    /// Returns the report for a promotion whose copies have no common point, unless the state knows that.
+    /// Returns the report that the replicas of an interrupted promotion have no common point, and so are no longer
+    /// whole. Returns `None` unless the state still counts such a replica as whole.
     pub fn report_of_lost_point(&self, disks: &[DiskId], me: NodeId) -> Option<StorageReport> {
         let is_news = disks.iter().any(|disk| {
             stamp::is_promotion_interrupted(self, *disk)
@@ -199,7 +205,8 @@ impl State {
         Err("its root disk is lost, or is an old copy: see `blixard vm recover`".to_owned())
     }
 
-    /// Returns the report for a disk of which a replica has later content, as after the return of an old data directory.
+    /// Checks the stamp of a disk against that of its replica. Fails with the report that the disk is outdated if the
+    /// replica has later content, as after the return of an old data directory.
     pub fn check_source_stamp(own: &Stamp, replica: &Stamp) -> Result<(), StampReport> {
         if replica.contains(own) && !own.contains(replica) {
             // The guest may have written on after the replica's point.
@@ -327,7 +334,7 @@ pub(crate) fn report_stamp(state: &mut State, node: NodeId, report: &StampReport
     if history.own == OwnCopy::Outdated {
         state.seek_snapshots_again(disk.owning_vm());
     } else if was_outdated {
-        // The right pool has taken the place of the old one.
+        // The disk is current again, so its pool is back with the newest content, which may have the lost snapshots.
         state.seek_lost_snapshots(disk.owning_vm(), stamp.at);
     }
     if let Some(image) = state.image_in_report(report) {
@@ -336,8 +343,9 @@ pub(crate) fn report_stamp(state: &mut State, node: NodeId, report: &StampReport
     Ok(Answer::Done)
 }
 
-/// Has a node read the closed stamps of a VM that has just become protected. A closed stamp of such a VM proves
-/// that no guest has written, but an unprotected guest may have begun without a report.
+/// Makes the node of a VM that has just become protected by HA read its closed stamps again. For a protected VM, a
+/// closed head proves that no guest has written since. But a guest that started without protection may not have
+/// reported its open stamps.
 pub(crate) fn reread_stamps_of_unheard_guest(state: &mut State, vm: VmId) {
     if !state.vms[&vm].may_have_guest() {
         return;

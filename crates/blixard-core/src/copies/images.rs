@@ -51,7 +51,7 @@ impl State {
         }
     }
 
-    /// Returns the owner of a disk as it was at the instant of a copy, as far as its image is concerned.
+    /// Returns `owner` with the image that the VM had when the copy with this stamp was made. All else stays as it is.
     pub fn owner_of_copy(&self, mut owner: DiskOwner, stamp: Option<&Stamp>) -> DiskOwner {
         if let DiskOwner::Vm(vm) = &mut owner
             && let Some(id) = stamp.and_then(Stamp::image).or(vm.first_image)

@@ -38,8 +38,8 @@ impl NeededCopy {
 }
 
 impl State {
-    /// Returns the reason why a failed pool keeps a node from offering its copy of a disk. Old files become a replica
-    /// only all together.
+    /// Returns the reason why a failed pool keeps a node from offering its copy of a disk. The disks that a failover
+    /// has left on a node become a replica only all together, so a failed pool of any of them counts.
     pub(crate) fn obstacle_of_offer(&self, node: NodeId, disk: DiskId) -> Option<String> {
         self.storage
             .salvages
@@ -162,7 +162,8 @@ impl State {
     }
 }
 
-/// Returns the nodes with a whole replica of a disk, or with old files that will become one.
+/// Returns the nodes with a whole replica of a disk, or with files that a failover has left and that will become a
+/// replica.
 pub(super) fn nodes_with_copy(state: &State, disk: DiskId) -> BTreeSet<NodeId> {
     let mut nodes = BTreeSet::new();
     for (node, replica) in state.storage.replicas.get(&disk).into_iter().flatten() {
@@ -281,7 +282,8 @@ fn vms_with_files_left_on(state: &State, node: NodeId) -> BTreeSet<&VmName> {
     let salvages = state.storage.salvages.values();
     salvages
         .filter(|salvage| {
-            // Any replica may have the last copy of a snapshot that its VM has yet to get back.
+            // A salvage with a name stands for a snapshot from before the failover, which the VM has yet to get back.
+            // Any replica may have the last copy of that snapshot.
             let has_replica = state.replica(DiskId::of_vm(salvage.vm), node).is_some();
             salvage.at.node == node || (salvage.name.is_some() && has_replica)
         })

@@ -23,7 +23,7 @@ use crate::{
     placement,
 };
 
-/// Nodes whose reasons a user reads when no node can write a backup.
+/// Maximum number of refusals that a user is shown when no node can restore a backup.
 const REFUSALS_MAX: usize = 3;
 
 /// Place of a copy. Of two copies with equal content, the earlier variant is the better one.
@@ -236,7 +236,8 @@ impl State {
 
         let mut advice =
             format!("{problem}: `blixard vm recover {name} --dry-run` looks for copies");
-        // A recovery leaves a volume behind only with a copy of the VM's own disk, or with an empty one in its place.
+        // A recovery can drop a lost volume only while it replaces the VM's own disk by a copy or by an empty disk. A
+        // VM without a disk of its own has to detach the volume instead.
         if !self.is_disk_made(vm.id) {
             let mut disks = self.needed_disks(vm).into_iter();
             let lost = disks.find(|disk| problem_of_disk(self, *disk, reachable).is_some())?;
@@ -415,7 +416,8 @@ fn recorded_copies(state: &State, vm: &Vm, reachable: &BTreeSet<NodeId>) -> Vec<
                 .replica(disk, *node)
                 .is_some_and(|copy| copy.is_whole())
             {
-                // A replica is seconds behind, unless its node finds otherwise.
+                // The state lacks the stamps of replicas. A replica is usually only seconds behind, so the head stands
+                // in for its stamp.
                 replica.disks.insert(disk, head.cloned());
             }
         }
@@ -442,8 +444,8 @@ fn recorded_copies(state: &State, vm: &Vm, reachable: &BTreeSet<NodeId>) -> Vec<
 pub type CopyRank = (Option<(u32, u64)>, Option<(u32, u64)>);
 
 impl Planner<'_> {
-    /// Adds to the VM's own disk those of its volumes that are old copies on other nodes, and that have no replica. No
-    /// other command could use such a volume.
+    /// Returns `found`, in which the copy with the VM's own disk also lists the volumes that are outdated on other
+    /// nodes and have no replica. A recovery from that disk is the only command that can use such a volume.
     fn with_old_volumes(&self, found: &[FoundCopy]) -> Vec<FoundCopy> {
         let own = DiskId::of_vm(self.vm.id);
         let mut old = BTreeMap::new();
@@ -661,7 +663,7 @@ impl Planner<'_> {
         Err(refusals.join("; "))
     }
 
-    /// Returns the nodes that could write a backup, the best first.
+    /// Returns the nodes that could restore a backup, the best first.
     fn nodes_for_restore(&self) -> Vec<NodeId> {
         let state = self.state;
         let own = self.vm.placement.map(|at| at.node);

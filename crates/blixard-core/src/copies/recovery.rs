@@ -158,7 +158,7 @@ pub(crate) fn check_has_its_data(state: &State, id: VmId) -> Checked {
     let Some(vm) = state.vms.get(&id) else {
         return Ok(());
     };
-    // A VM that waits for a failover starts with it.
+    // A VM that waits for a failover gets its disk from that failover, and starts then.
     let is_lost = state.has_lost_disk(vm) && !state.awaits_failover(vm);
     if !is_lost && outdated_disk_of(state, id).is_none() {
         return Ok(());
@@ -267,7 +267,7 @@ fn check_point_fits(
             continue;
         }
         state.check_no_work_on(disk, node)?;
-        // A replica has reserved the space.
+        // If the node has a replica of the disk, the space is reserved already.
         if state.replica(disk, node).is_none() {
             let volume = state.storage.volumes.get(&disk);
             let mib = match volume {

@@ -1,4 +1,5 @@
-//! The first rule: a copy is overwritten or expires only in favour of a descendant, or by a command that names it.
+//! The first rule in `mod.rs`: a copy is overwritten or expires only in favour of a descendant, or by a command that
+//! names it.
 
 use crate::point::{Point, PointInfo};
 use crate::stamp::{OwnCopy, Stamp, Uptime};
@@ -56,8 +57,9 @@ impl State {
         let Some(held) = held else {
             return Overwrite::Allowed;
         };
-        // Until the VM has collected the snapshot of its last writes, only the old node has that snapshot. The pool of
-        // the old node may have returned without the snapshot since the report.
+        // A salvage saves the last writes before a failover as a snapshot, which only the old node has until the VM
+        // collects it. That node's pool may have returned without the snapshot since the report, so the snapshot counts
+        // only if it is in the folder.
         if incoming.supersedes(held)
             || is_in_snapshot(self, held, |snapshot| in_folder.contains(&snapshot))
         {
@@ -78,7 +80,8 @@ impl State {
         let unstamped = Stamp::of_unstamped(disk);
         let copy = copy.unwrap_or(&unstamped);
 
-        // The log does not have the points that are taken of an open disk.
+        // Points of an open disk are not reported, so their stamps may be ahead of the head. An open head therefore
+        // stands for all content of its branch.
         let head = match &history.head {
             head if head.is_open() => &head.at_end_of_branch(),
             head => head,
@@ -128,7 +131,7 @@ impl State {
         let mut due = Vec::new();
         for position in self.expired_backups(vm, &times, newest.created_at) {
             let point = scheduled[position].0;
-            // An attached backup expires with a later one.
+            // A backup that is attached to a guest stays for now. The retention after a later backup deletes it.
             if point.id != newest.id && self.check_not_attached(point.id).is_ok() {
                 due.push(point);
             }
@@ -136,7 +139,8 @@ impl State {
         let mut kept: Vec<&Point> = backups.iter().map(|backup| &backup.point).collect();
         kept.retain(|point| due.iter().all(|other| other.id != point.id));
 
-        // The last backup of a lost branch is found first, and then lets the earlier ones of that branch go.
+        // Newest first: the last backup of a lost branch joins `kept`, and then supersedes the earlier backups of that
+        // branch, which may expire.
         due.sort_by_key(|point| std::cmp::Reverse(point.order()));
         let mut expired = Vec::new();
         for point in due {
@@ -154,7 +158,8 @@ impl State {
         let Some(history) = self.histories.get(&copy.disk) else {
             return false;
         };
-        // A protected guest starts only after the cluster has heard of its open disks. Any other may have begun unheard.
+        // A guest that is protected by HA starts only after the cluster has recorded its open stamps. Any other guest
+        // may be writing although the head is still closed.
         let is_head_final = self
             .vm_with_disk(self.group_id_of(copy.disk))
             .is_none_or(|vm| {
@@ -179,6 +184,7 @@ fn is_in_snapshot(state: &State, copy: &Stamp, is_there: impl Fn(PointId) -> boo
     let listed = vm.into_iter().flat_map(|vm| &state.points_of(vm).snapshots);
     let listed = listed.filter(|snapshot| snapshot.schedule.is_none());
     let salvages = state.storage.salvages.values();
+    // A salvage without a name has the last writes before a failover. One with a name stands for an earlier snapshot.
     let last_writes = salvages.filter(|salvage| salvage.name.is_none());
     let uncollected = last_writes.filter_map(|salvage| salvage.saved.as_ref());
 

@@ -59,7 +59,8 @@ impl State {
             self.check_no_work_on(disk, node)?;
         }
 
-        // The entry would take the place of the replica, and the trash would delete those snapshots after a day.
+        // The node's replica has snapshots that the VM has yet to get back. The entry would push that replica into the
+        // trash, which would delete the snapshots after a day.
         let group = self.disk_group(DiskId::of_vm(vm.id));
         if !is_here && group.is_some_and(|group| self.is_collected_from(&group, node)) {
             return Err(CopiesRefusal::ReplicaHasSnapshots {

@@ -32,6 +32,8 @@ impl State {
             return Ok(Answer::Redefined { id, differences });
         };
 
+        // In this form of an update, the VM is deleted, and a new VM with the id `successor` and the new image takes
+        // its place.
         self.storage.updates.insert(id, Update { successor, image });
         self.replace_vm(record)?;
         self.begin_deletion(id);
@@ -61,7 +63,8 @@ pub(crate) fn define_vm_by(
     let earlier_keep = own_retention(state, command.id);
     let answer = state.define_vm(command, at)?;
 
-    // A schedule that begins, as after a pause, says nothing about the backups of earlier schedules.
+    // A VM that had no backup policy, as during a pause, begins a new schedule. The retention of that schedule does not
+    // apply to the backups of earlier schedules.
     let is_new_schedule = earlier_keep.is_none() && state.level >= FeatureLevel::FIFTH;
     if state.level >= FeatureLevel::FOURTH
         && !is_new_schedule

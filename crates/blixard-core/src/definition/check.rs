@@ -52,8 +52,8 @@ impl VmDefinition {
     }
 }
 
-/// Checks a complete definition, with the content of its files and its image. The state stores the first rejection, so
-/// the order of the checks must stay as well.
+/// Checks a complete definition, with the content of its files and its image. The state stores the first rejection,
+/// which must be equal on the nodes of all releases, so the order of the checks must not change.
 pub(crate) fn definition(
     definition: &VmDefinition,
     files: &[ConfigFile],
