@@ -1,8 +1,9 @@
 //! Joins the refusals of all topics in one type.
 //!
 //! Each topic has an enum in its `refusal.rs`, which gives each variant a code, a message and a next step. From feature
-//! level 5 on, the state stores the variant with its values, so a release may change the texts. `compat/refusals.rs`
-//! must then keep the earlier message. A value that is itself a text is stored, and must not change.
+//! level 5 on, the state stores the variant with its values, so a release may change the texts. Below that level it
+//! stores the message, so `compat/refusals.rs` must keep the earlier text. A text that is a field of a variant is
+//! stored at each level, and must not change.
 
 use std::fmt;
 

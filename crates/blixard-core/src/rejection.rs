@@ -167,7 +167,7 @@ pub enum Rejection {
     UnknownPool(NodeId, PoolName),
     /// A node has no device of this name.
     UnknownDevice(NodeId, DeviceName),
-    /// A topic has refused the request. Apply answers so from feature level 5 on, and the checks
-    /// without a command at each level.
+    /// A topic has refused the request. Apply returns this variant from feature level 5 on. Checks outside of apply
+    /// return it at every level.
     Refused(Refusal),
 }

@@ -6,7 +6,8 @@ use crate::vm::Vm;
 use crate::{Answer, Outcome, Rejection, State, VmId};
 
 impl State {
-    /// Returns the secret that release 0.2.0 uses for logins.
+    /// Returns generation 0, which is valid until the first rotation. It reuses `documents_secret`, as release 0.2.0
+    /// does.
     pub fn first_login(&self) -> Option<LoginGeneration> {
         self.documents_secret
             .map(|secret| LoginGeneration::new(0, LoginSecret(secret.0)))
@@ -53,6 +54,8 @@ pub(crate) fn rotate_logins(state: &mut State, secret: LoginSecret) -> Outcome {
     Ok(Answer::Done)
 }
 
+/// Records that a guest trusts the current secret. With `is_exclusive`, the guest no longer trusts an earlier secret,
+/// so its rotation is finished.
 pub(crate) fn report_login(
     state: &mut State,
     id: VmId,

@@ -34,8 +34,8 @@ pub struct LoginGeneration {
     pub number: u64,
     /// The secret.
     pub secret: LoginSecret,
-    /// True if `secret` is the private key of one VM's authority. Points have this form, so that they reveal nothing
-    /// about other VMs.
+    /// True if `secret` is not the cluster's secret, but the private key derived from it for one VM. Snapshots and
+    /// backups store this form, so that they reveal nothing about other VMs.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_key_of_vm: bool,
 }
@@ -64,7 +64,7 @@ impl LoginGeneration {
 #[serde(default)]
 #[non_exhaustive]
 pub struct Logins {
-    /// The newest secret; none before the first rotation.
+    /// The newest secret; `None` before the first rotation.
     pub current: Option<LoginGeneration>,
     /// VMs whose guests may still trust an earlier secret, each with the newest one that it certainly trusts.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]

@@ -48,6 +48,7 @@ pub(crate) fn raise_level(state: &mut State, level: FeatureLevel) -> Outcome {
         disk::add_disks_of_placed_vms(state);
     }
     if state.level < FeatureLevel::FOURTH && level >= FeatureLevel::FOURTH {
+        // The VMs that exist already keep nested virtualisation, unless their definition says otherwise.
         state.runs.nested_by_default = state.vms.keys().copied().collect();
     }
     state.level = state.level.max(level);

@@ -133,8 +133,8 @@ impl State {
         statuses: &BTreeMap<NodeId, LogStatus>,
         lost: Option<&BTreeSet<NodeId>>,
     ) -> Result<RecoveryPlan, RecoveryRefusal> {
-        // Learners may still hear from a leader that has lost its majority. If that node answers and no longer counts
-        // itself as the leader, it does not count here either.
+        // A leader that any node hears from rules out a recovery. But learners may still hear from a leader that has
+        // lost its majority. So a leader is ignored if it answers, and says that it is no longer the leader.
         for (&by, status) in statuses {
             if let Some(leader) = status.leader
                 && statuses
@@ -165,9 +165,9 @@ impl State {
         }
         let lost = lost.unwrap_or(&silent).clone();
         let away: BTreeSet<NodeId> = silent.difference(&lost).copied().collect();
-        // All committed entries form one history, so the node that knows most of it has nothing that contradicts the
-        // others. Of the nodes that have all of it, the one with the most further entries loses the least. An earlier
-        // generation does not count, even if its log is longer.
+        // Chooses the node to continue with. All committed entries form one history, so the newest committed entry on
+        // any node marks what must be kept. A later generation is newer, even if an earlier one has a longer log. Of
+        // the nodes whose logs contain that entry, the node with the most further entries loses the least.
         let last_committed = statuses.values().map(|status| status.committed);
         let last_committed = last_committed.max_by_key(|at| (Generation::of(at.term), at.index));
         let complete = statuses.iter().filter(|(_, status)| {

@@ -101,15 +101,16 @@ fn check_removal(state: &State, id: NodeId) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Detaches the vms of a removed node, which have lost their disks. The scheduler places them again, and they stay
-/// off until a user has chosen a copy, or the bare image. Vms that were being deleted are removed at
-/// once, because no files are left to delete. A VM with a whole replica keeps its records, and waits for a failover.
+/// Takes the placement from the VMs of a removed node, which have lost their disks. The scheduler places them again,
+/// and they stay off until a user has chosen a copy, or the bare image. VMs that were being deleted are removed at
+/// once, because no files are left to delete. A VM with a complete replica keeps its records, and waits for a failover.
 fn detach_vms_of(state: &mut State, id: NodeId) {
     let detached: Vec<_> = state.vms_on(id).map(|vm| vm.id).collect();
     let mut successors = Vec::new();
     for vm in &detached {
         if state.vms[vm].desired.deleting {
             state.record_deletion(DiskId::of_vm(*vm));
+            // If the VM was deleted for an update of its image, a new VM (the successor) takes its place.
             successors.extend(state.take_successor(*vm));
         }
     }

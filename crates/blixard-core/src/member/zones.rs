@@ -7,7 +7,7 @@ use crate::{NodeId, State};
 /// A zone, with the present voters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Zone<'a> {
-    /// Name of the zone; nothing for the zone of the nodes without the label.
+    /// Name of the zone; `None` for the nodes without a zone label.
     pub name: Option<&'a str>,
     /// Members in the zone.
     pub nodes: BTreeSet<NodeId>,

@@ -103,7 +103,8 @@ impl State {
             }
             (MigrationStep::ShutDown, MigrationStage::Copying, false) => {
                 check_reporter(by, migration.to)?;
-                // The last stop of a user may have had no patience.
+                // The timeout is still that of the user's last stop, which may have been too short for a clean
+                // shutdown.
                 if let Some(vm) = self.vms.get_mut(&vm)
                     && vm.desired.power == Power::On
                 {
@@ -192,7 +193,8 @@ impl State {
             return Answer::Done;
         };
 
-        // Without its report, a VM whose guest has ended for good would start again on the new node.
+        // `observed` is cleared below. If only that report shows that the guest has stopped for good, the new node
+        // would start the guest again, so the VM is switched off.
         let has_stopped = vm
             .observed
             .as_ref()
@@ -342,12 +344,13 @@ fn commit_migration(
         .into());
     }
 
-    // `place_anew` forgets both, but the guest of a live migration runs on.
+    // `place_anew` clears both reports. They are put back below if the migration is live, because its guest runs on.
     let observed = vm.observed.clone();
     let report = state.guests.get(&id).cloned();
     for disk in disks {
         state.begin_promotion(*disk, Promotion::new(migration.id, migration.to));
-        // The leader drops these replicas, if others are enough, once the new node has promoted its own.
+        // The old node's disk becomes a replica. Once the new node has promoted its own replica, the leader drops the
+        // old node's, unless the VM would have too few.
         state.set_replica(*disk, migration.from.node, Replica::Whole);
     }
 
@@ -431,7 +434,8 @@ fn suspend(state: &mut State, id: VmId) -> Outcome {
         .into());
     }
 
-    // The saved guest would need a volume that the VM loses as soon as that guest has ended.
+    // A volume that is being detached leaves the VM when the hypervisor exits. The saved guest would still need that
+    // volume to resume.
     let mut volumes = state.volumes_of(id).map(|(_, volume)| volume);
     if state.level >= FeatureLevel::FIFTH
         && let Some(volume) = volumes.find(|volume| state.is_detaching(volume))

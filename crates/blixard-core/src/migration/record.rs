@@ -7,8 +7,9 @@
 //! -------> copying --------> stopping ---------> stopped --------> committed --------> (nothing)
 //! ```
 //!
-//! The new node drives a migration. `Cancel` ends it before `Commit`, and the log decides between the two. So a guest
-//! that has been paused for a migration continues only when its node has applied one of them.
+//! The new node drives a migration. `Cancel` ends a migration that is not committed. If `Cancel` and `Commit` race, the
+//! first in the Raft log wins. So a guest that has been paused for a migration continues only when its node has applied
+//! one of the two.
 
 use std::collections::BTreeMap;
 
@@ -96,7 +97,7 @@ pub struct Departure {
     pub at: Placement,
     /// The disks that have moved.
     pub disks: Vec<DiskId>,
-    /// Mark and instant of the point that both nodes have of them.
+    /// Mark and time of the last point of these disks, which both nodes have. `None` for a VM without disks.
     pub point: Option<(PointId, UnixMs)>,
 }
 
@@ -223,7 +224,7 @@ impl Migration {
 }
 
 impl Migrations {
-    /// Returns the VMs for which a node has reserved room.
+    /// Returns the migrations that are not committed. The new node of each has reserved resources for the VM.
     pub(crate) fn arrivals(&self) -> impl Iterator<Item = (VmId, &Migration)> {
         self.active
             .iter()

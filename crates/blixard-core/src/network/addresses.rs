@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{EndpointId, NodeId, VmId};
 
-/// Numbers of guests in the subnet. The gateway has the number 1.
+/// Host numbers (the last two bytes of an address) that guests and clients may get. The gateway has the number 1.
 const HOSTS: RangeInclusive<u16> = 2..=0xfffe;
 
 /// The addresses 10.X.0.0/16.
@@ -50,7 +50,8 @@ pub const SUBNET_PATTERN: &str = r"^10\.([1-9][0-9]?|1[0-9]{2}|2[0-4][0-9]|25[0-
 impl FromStr for Subnet {
     type Err = String;
 
-    /// Reads a subnet that an admin may choose. 10.0.0.0/16 has the address from which guests see tunnels.
+    /// Reads a subnet that an admin may choose. 10.0.0.0/16 is excluded: it contains 10.0.2.2, which guests see as the
+    /// address of their host.
     fn from_str(text: &str) -> Result<Self, String> {
         let address = text
             .strip_suffix("/16")
@@ -123,7 +124,7 @@ impl PrivateNetwork {
         self.subnet
     }
 
-    /// Returns the address of a VM. It keeps one that it has had in the private network until its deletion.
+    /// Returns the address of a VM. A VM keeps its address until it is deleted, even if it leaves the private network.
     pub fn address(&self, vm: VmId) -> Option<Ipv4Addr> {
         Some(self.subnet?.address(*self.hosts.by_vm.get(&vm)?))
     }
@@ -133,7 +134,8 @@ impl PrivateNetwork {
         &self.clients
     }
 
-    /// Places a client on a node. It keeps an address that it has. Returns none if no address is free.
+    /// Records the node that a client is connected to. A known client keeps its address. Returns `None` if no address
+    /// is free. `subnet` is used only if the network has no subnet yet.
     pub(crate) fn connect(
         &mut self,
         key: EndpointId,
@@ -182,7 +184,7 @@ impl PrivateNetwork {
         }
     }
 
-    /// Gives a VM the next free address. The subnet counts only for the first VM.
+    /// Gives a VM the next free address. `subnet` is used only if the network has no subnet yet.
     pub(crate) fn assign(&mut self, vm: VmId, subnet: Subnet) {
         let host = self
             .next_free()

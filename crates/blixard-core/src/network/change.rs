@@ -100,7 +100,8 @@ pub(crate) fn connect_client(state: &mut State, by: Actor, node: NodeId, session
     }
 }
 
-/// A guest keeps its address until it boots again, and so does the router of its host.
+/// Changes the subnet, unless a guest of the private network runs or is suspended. Such a guest would keep its old
+/// address until it boots again, and so would the router of its host.
 pub(crate) fn set_subnet(state: &mut State, subnet: Subnet) -> Outcome {
     if state.network.subnet() == Some(subnet) {
         return Ok(Answer::Done);
@@ -130,6 +131,7 @@ fn check_no_cards(state: &State, name: &LanName, verb: &str) -> Checked {
     }
 }
 
+/// Forgets which nodes can use a LAN's bridge. Their reports were about a definition that is no longer valid.
 fn forget_offers(state: &mut State, name: &LanName) {
     let network = Network::Lan(name.clone());
     state

@@ -110,7 +110,8 @@ fn check_main_card(state: &State, id: VmId, project: &str, card: &CardDefinition
             return Err(Rejection::UnknownNode(node));
         }
         for other in state.vms_in(VmSet::Publishing).filter(|vm| vm.id != id) {
-            // The scheduler keeps two VMs apart that publish a port on their own hosts.
+            // Without `at`, a port is published only on the VM's own host. Two such ports are no conflict here, because
+            // the scheduler puts their VMs on different hosts.
             let collides = |taken: &&Publication| {
                 port.collides_with(taken) && (port.at.is_some() || taken.at.is_some())
             };

@@ -140,7 +140,7 @@ pub(crate) fn notify(state: &mut State, events: &[EventKind], at: UnixMs) {
             | EventKind::VmLost { vm, node } => {
                 (Topic::VmFailed, false, Some(*node), Some(vm.clone()))
             }
-            // Clients of release 0.2.0 cannot decode a new topic.
+            // Storage events use the topic `VmFailed`, because clients of release 0.2.0 cannot decode a new topic.
             EventKind::Storage(StorageEvent {
                 of,
                 node,
@@ -173,6 +173,7 @@ pub(crate) fn notify(state: &mut State, events: &[EventKind], at: UnixMs) {
     let answering = voters
         .filter(|voter| !state.history.lost.contains(voter))
         .count();
+    // The quorum is thin if a voter is lost, and the others are at most a bare majority.
     let is_thin = answering < all && answering <= all / 2 + 1;
     if std::mem::replace(&mut state.notifications.is_quorum_thin, is_thin) != is_thin {
         let next = if is_thin {

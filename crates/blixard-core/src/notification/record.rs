@@ -153,6 +153,7 @@ impl Notifications {
     }
 }
 
+/// Returns true if a recipient wants a notification, and has not got it yet.
 pub(crate) fn awaits(
     (recipient, delivered): &(Recipient, u64),
     notification: &Notification,

@@ -37,7 +37,8 @@ impl State {
         };
         let problem = match &operation.task {
             _ if operation.end.is_some() => "it has ended",
-            // A node replaces all disks or none, and the stamps show which of the two has happened.
+            // With stamps, a restore can be cancelled at any step: its node replaces all disks or none, and the stamps
+            // show later which of the two has happened.
             OperationSteps::Job(JobKind::Restore(_), _) | OperationSteps::Restore(_)
                 if self.has_stamps() =>
             {
@@ -144,7 +145,7 @@ fn cancel_operation(state: &mut State, id: OperationId, by: Actor, at: UnixMs) -
                 job::cancel_restore(state, vm, id.into());
             }
         }
-        // The end of the job or move ends these two records.
+        // These two arms return early: they end the job or migration, and `progress.rs` then ends the operation.
         OperationSteps::Job(..) => {
             return job::cancel_points(state, vm?, Some(id.into()), at).map(drop);
         }
@@ -179,7 +180,7 @@ fn expire_operation(state: &mut State, id: OperationId, at: UnixMs) -> Checked {
     Ok(())
 }
 
-/// Checks that the sender of a result decides about the operation, and that the result is not outdated.
+/// Checks that the sender of an `End` may end the operation, and that the result is not outdated.
 fn check_end(
     state: &State,
     id: OperationId,

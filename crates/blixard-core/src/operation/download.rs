@@ -21,13 +21,13 @@ pub(super) fn check_download(state: &State, id: OperationId, download: &ImageDow
     check_limit(downloads.count(), IMPORTS_MAX, "downloads")
 }
 
-/// Checks that the sender of a result decides about a download.
+/// Checks that the sender of an `End` may end a download.
 pub(super) fn check_end(
     download: &ImageDownload,
     failure: Option<&OperationFailure>,
     by: Actor,
 ) -> Checked {
-    // The leader ends a download that no other node can continue.
+    // Only the download's node knows the secret of the URL. If that node is lost, the leader reports the failure.
     if download.has_secret && failure.is_some() {
         return Ok(());
     }

@@ -93,11 +93,13 @@ pub(crate) fn end_job(
     } else {
         return Ok(Answer::Done);
     }
+    // Only a change between success and failure is notified, so a repeated failure sends nothing.
     if had_failed != failure.is_some() {
         let outcome = failure.map_or("has succeeded again".to_owned(), |reason| {
             format!("has failed: {reason}")
         });
-        // Clients of release 0.2.0 cannot decode a new topic, and its recipients would not get one.
+        // This uses the topic `VmFailed`. Clients of release 0.2.0 cannot decode a new topic, and the recipients that
+        // were added with that release would not be subscribed to it.
         let subject = (Topic::VmFailed, had_failed, Some(node), Some(name.clone()));
         state
             .notifications

@@ -52,6 +52,7 @@ fn add_vm_from(
     };
 
     let id = command.id;
+    // A rejected command must change nothing, so the address assignment is undone if the placement fails.
     let network = state.network.clone();
     state.define_vm(command, at)?;
     if let Some(Err(rejection)) = node.map(|node| state.place_vm(id, node, 1)) {

@@ -27,7 +27,7 @@ impl State {
                 OperationSteps::Restore(_) | OperationSteps::Download(_) => {
                     plan_import(self, operation, open, steady)
                 }
-                // Its client takes the steps.
+                // The client drives the import of a VM.
                 OperationSteps::VmImport(_) => None,
                 OperationSteps::Drain(node) => plan_end_of_drain(self, *node, open),
                 OperationSteps::Rebalance(rebalance) => {

@@ -218,7 +218,8 @@ fn operation_of_new_vm(
     operation
 }
 
-/// Describes a new drain. Its released command has no id, so the id is derived.
+/// Describes a new drain. `MigrationChange::Drain` is older than operations and carries no id, so the id is derived
+/// from a hash.
 fn new_drain(state: &State, command: &Command, node: NodeId) -> Operation {
     let facts = format!("{node} {} {}", state.operations.count, command.at.0);
     let mut id = OperationId([0; 8]);
@@ -285,7 +286,7 @@ fn advance_operations(state: &mut State, only: Option<VmId>, command: &Command) 
     for id in Vec::from_iter(affected.map(|operation| operation.id)) {
         let original = original_of_takeover(state, id);
         let progress = match state.operations.running.get(&id) {
-            // The end of its move has ended a rebalancing.
+            // A rebalancing that has ended earlier in this loop, together with its failed migration.
             None => continue,
             Some(it) if it.restore_step().is_some() => advance_restore(state, id, command),
             Some(operation) => progress_of(state, operation, &command.change),
@@ -403,7 +404,8 @@ pub(super) fn end_operation(
 
     let per_vm = ENDED_OPERATIONS_MAX / state.vms.len().max(1);
     let vm = operation.vm_id().and_then(|id| state.vms.get(&id));
-    // The history of a VM goes with the VM, and a client may still wait for this result.
+    // A VM's history is deleted with the VM, but a client may still wait for this result. So the record of a VM that is
+    // being deleted goes to `ended_others`.
     match vm.filter(|vm| !vm.desired.deleting) {
         Some(vm) => {
             let history = state.operations.ended_of_vms.entry(vm.id).or_default();
@@ -426,7 +428,7 @@ pub(crate) fn check_operations(state: &State) -> Result<(), String> {
             operation.restore_step(),
             Some(RestoreStep::Importing(..) | RestoreStep::Stopping(..))
         );
-        // Any change will do, because it decides only the code of a failure.
+        // The change is a dummy: `progress_of` uses it only to choose the error code of a failure.
         let progress = progress_of(state, operation, &Change::DeleteVm(VmId([0; 16])));
         if operation.end.is_some() || !is_waiting && !matches!(progress, Progress::Running) {
             return Err(format!("operation {} runs after its end", operation.id));
@@ -456,7 +458,7 @@ fn ended_by(change: &Change, failure: Option<&str>) -> Progress {
     };
     let is_cancellation = match change {
         Change::CancelJobs(_) | Change::Operation(_, OperationChange::Cancel) => true,
-        // A node reports the failure of a move by the same step.
+        // A node also reports a failed migration with `Cancel`, so only the reason shows that a user has cancelled.
         Change::Move(MigrationChange::Step(.., MigrationStep::Cancel(_))) => reason == CANCELLED,
         _ => false,
     };
@@ -480,7 +482,8 @@ fn only_vm_of(change: &Change) -> Option<VmId> {
     }
 }
 
-/// Adds a record, and drops the oldest ones. Scheduled work displaces at most half of the records of users.
+/// Adds a record, and drops the oldest ones above `limit`. Operations that nodes have begun are dropped first while
+/// they fill more than half of the history, so that they do not push out all operations of users.
 fn add_to_history(history: &mut VecDeque<Operation>, operation: Operation, limit: usize) {
     let is_scheduled = |operation: &Operation| matches!(operation.by, Actor::Node(_));
     history.push_back(operation);

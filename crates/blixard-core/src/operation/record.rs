@@ -99,7 +99,7 @@ pub struct ImageDownload {
     pub image: ImageName,
     /// A URL without its secrets, or a name of the built-in library.
     pub source: String,
-    /// A hash, or such a URL of a list of hashes.
+    /// A hash, or the URL of a list of hashes, without its secrets.
     pub checksum: Option<String>,
     /// True for a CD or disk that need not boot.
     pub is_data: bool,
@@ -146,7 +146,8 @@ pub struct Restore {
     /// VM that is stopped when the restored one starts, if this is a takeover.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub original: Option<VmId>,
-    /// Time after which the next step does not begin. The guest may have written data that its user wants by then.
+    /// Time after which the restore expires instead of taking its next step. A late restore could overwrite data that
+    /// the guest has written meanwhile, and that its user wants.
     pub deadline: UnixMs,
 }
 
@@ -333,7 +334,7 @@ impl Operations {
         drains.max_by_key(|drain| drain.number)
     }
 
-    /// Returns true if a volume has to leave its guest even while that has it mounted.
+    /// Returns true if a volume is to be detached even while the guest has it mounted.
     pub fn is_detach_forced(&self, volume: DiskId) -> bool {
         self.running().any(|operation| {
             matches!(&operation.task, OperationSteps::Detach(it) if it.volume == volume && it.is_forced)

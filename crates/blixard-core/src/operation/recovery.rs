@@ -1,6 +1,7 @@
 //! The recovery of a VM: gives it the disks of one of its copies, and starts it afterwards.
 //!
-//! Its record is that of a restore. A snapshot, a backup and the empty disk need a job, and the other copies a promotion.
+//! A recovery is recorded as a `Restore`. From a snapshot, a backup or the empty disk, a job writes the disks. From a
+//! replica or the trash, a promotion turns the existing copy into the disks.
 
 use super::progress::{Progress, end_operation, failed, name_of_source};
 use super::record::{Operation, OperationFailure, OperationSteps, Restore, RestoreStep};
@@ -62,7 +63,8 @@ pub(super) fn begin_recovery(
     state.check_recovery(recovery)?;
     check_guest_has_ended(state, recovery)?;
 
-    // Each step has checks of its own, and a rejected command must change nothing. Recoveries are rare.
+    // Any step below may fail, and a rejected command must change nothing. So the steps work on a clone of the state.
+    // That is affordable because recoveries are rare.
     let mut next = state.clone();
     end_earlier_restores(&mut next, id, recovery.vm, at);
     count_replicas_as_whole(&mut next, recovery);
@@ -106,7 +108,8 @@ fn end_earlier_restores(state: &mut State, id: OperationId, vm: VmId, at: UnixMs
     }
 }
 
-/// Records that the chosen replicas are complete. Their nodes have just told, whatever they have reported before.
+/// Records that the chosen replicas are complete. Their nodes have just confirmed that for this recovery, which
+/// overrides their earlier reports.
 fn count_replicas_as_whole(state: &mut State, recovery: &Recovery) {
     let own = (DiskId::of_vm(recovery.vm), VolumeSource::SameCopy);
     for (disk, source) in recovery.volumes.clone().into_iter().chain([own]) {
@@ -126,7 +129,8 @@ fn count_replicas_as_whole(state: &mut State, recovery: &Recovery) {
 
 /// Deals with the volumes that do not come from the same copy as the VM's own disk.
 fn replace_volumes(state: &mut State, id: OperationId, recovery: &Recovery, at: UnixMs) -> Checked {
-    // The saved memory does not fit other disks, and a restore in progress keeps the volumes as they are.
+    // Drops a suspended guest, because its memory does not fit other disks. Cancels the jobs, because a restore in
+    // progress would block the changes of the volumes below.
     state.abandon_run(recovery.vm, "it is being recovered");
     state.cancel_jobs(recovery.vm, "the VM is being recovered");
 
@@ -207,7 +211,8 @@ fn replace_own_disk(
     Ok(())
 }
 
-/// Gives a VM and the volumes of its point to the node that writes them. The old disks are saved if they return.
+/// Assigns a VM and the volumes of its point to the node that will restore them. The old disks are saved as a snapshot
+/// if their node returns.
 fn make_way_for_restore(state: &mut State, recovery: &Recovery, failover: &Failover) -> Checked {
     let vm = recovery.vm;
     let node = recovery.node;
@@ -229,7 +234,8 @@ fn make_way_for_restore(state: &mut State, recovery: &Recovery, failover: &Failo
     }
     for disk in disks {
         let was_arriving = state.storage.promotions.remove(&disk).is_some();
-        // The trash keeps this replica for as long as no other copy has its writes.
+        // The restore overwrites this disk on the node, so a replica there is dropped. The trash keeps that replica for
+        // as long as no other copy has its writes.
         if state.replica(disk, node).is_some() {
             state.set_replica(disk, node, Replica::Dropped);
         }

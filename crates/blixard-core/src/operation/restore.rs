@@ -103,7 +103,8 @@ pub(super) fn assign_import(state: &mut State, id: OperationId, to: NodeId) -> C
     Ok(())
 }
 
-/// Rejects the step after an import if its restore was cancelled meanwhile, or is too late.
+/// A restore that had to import its image continues with a second command of the same id. Rejects that command if the
+/// restore was cancelled meanwhile, is overdue, or is past its import. An unknown id passes.
 pub(super) fn check_import_goes_on(state: &State, id: OperationId, at: UnixMs) -> Checked {
     let has_ended = match state.operations.running.get(&id) {
         Some(operation) => !is_import(operation) || operation.is_overdue(at),
@@ -269,8 +270,8 @@ pub(super) fn restart_events(state: &State, id: OperationId) -> Vec<EventKind> {
     }
 }
 
-/// Starts the guest that an ended restore has shut down. After a failed job, its user has to decide whether it runs
-/// on the old disk.
+/// Starts the guest that an ended restore has shut down. After a failed job the VM stays off, because its user has to
+/// decide whether it should run on the old disk.
 pub(super) fn restart_after_restore(state: &mut State, operation: &Operation) -> Vec<EventKind> {
     let OperationSteps::Restore(restore) = &operation.task else {
         return Vec::new();
@@ -283,7 +284,8 @@ pub(super) fn restart_after_restore(state: &mut State, operation: &Operation) ->
         .as_ref()
         .is_some_and(|end| end.failure.is_some());
     let may_start = match restore.step {
-        // A VM whose node was removed has lost its disk. One that was pending before has none yet.
+        // The disk is untouched, so the guest may start, unless the VM has lost its placement, and so its disk, with a
+        // removed node. A VM that had no placement before had no disk to lose.
         RestoreStep::Stopping(_, placement) => vm.placement.is_some() || placement.is_none(),
         _ => !has_failed,
     };

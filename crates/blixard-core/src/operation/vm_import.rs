@@ -1,7 +1,8 @@
 //! The import of a VM from another hypervisor. From feature level 5 on.
 //!
 //! Only the client has the disks, so the client takes the first steps. The operation owns the images that these steps
-//! add, and removes them at its end, whatever the result. A client that goes away therefore leaves nothing for good.
+//! add, and removes them at its end, whatever the result. So a client that goes away leaves no images behind once the
+//! operation has expired.
 //!
 //! ```text
 //!          AddDisk, for each disk
@@ -152,7 +153,7 @@ fn begin(state: &State, id: OperationId, vm: &VmName) -> Checked {
     check_new_operation(state, id)?;
     state.check_project(&vm.project_name())?;
 
-    // Each project has the limit for itself, because an abandoned import counts for days.
+    // The limit applies per project. An abandoned import counts for days, and must not block other projects.
     let waiting = state.operations.running().filter_map(waiting_for_client);
     let others = waiting.filter(|other| other.vm != *vm && other.vm.project() == vm.project());
     check_limit(others.count(), IMPORTS_MAX, "imports of VMs")
@@ -293,7 +294,8 @@ pub(super) fn remove_images(state: &mut State, import: &mut VmImport) -> Vec<Eve
     events
 }
 
-/// Takes an image from the imports of VMs when another command has added the same image. Its user wants to keep it.
+/// Keeps running imports from removing an image that another command has just added too. The user who has sent that
+/// command wants the image to stay.
 pub(crate) fn keep_added_image(state: &mut State, change: &Change, outcome: &Outcome) {
     let Ok(Answer::Image(image)) = outcome else {
         return;

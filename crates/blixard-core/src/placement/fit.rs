@@ -67,8 +67,8 @@ impl fmt::Display for Fit {
 }
 
 impl State {
-    /// Returns the sum of the resources that the VMs, volumes and replicas on a node take, with those that move there.
-    /// The disk is that of its data directory.
+    /// Returns the resources reserved on a node by its VMs, volumes and replicas, and by the VMs that migrate there.
+    /// `disk_mib` counts only the data directory, not the named pools.
     pub fn used_on(&self, node: NodeId) -> Resources {
         let arriving = self.vms_moving_to(node).map(Vm::reserved_for_guest);
         let disks = Resources {
@@ -182,7 +182,8 @@ pub(crate) fn can_take_over_as(
     )
 }
 
-/// Checks that a node can carry a VM that is not placed, as far as replicas can know. Reachability is not checked.
+/// Checks that a node can carry a VM that is not placed. Uses only the replicated state, so reachability is not
+/// checked.
 pub(crate) fn can_carry(state: &State, node: &Node, vm: &Vm) -> Result<Fit, RefusalReason> {
     fit(
         state,
@@ -272,7 +273,8 @@ pub(crate) fn can_grow(
         }
     }
 
-    // Hardware that the host lacks already does not stand in the way of another change.
+    // Only newly missing hardware is refused. Hardware that the VM already lacks on this host must not block an
+    // unrelated change.
     let tolerated = state.missing_hardware(node.id, before, &present);
     let missing = state.missing_hardware(node.id, &after.vm, &after.definition);
     if let Some(unfit) = missing.into_iter().find(|unfit| !tolerated.contains(unfit)) {

@@ -21,7 +21,7 @@ pub(crate) struct Load<'a> {
     /// Processors and memory.
     pub(super) used: Resources,
     pub(crate) space: Space,
-    /// Those of the VMs that can keep another one from the node.
+    /// Definitions of only those VMs that can conflict with another VM: by an anti-affinity group, a port or a device.
     pub(super) vms: Vec<Cow<'a, VmDefinition>>,
 }
 

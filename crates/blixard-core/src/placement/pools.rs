@@ -49,7 +49,7 @@ impl State {
         space
     }
 
-    /// Returns the least space in MiB that is left in the pools which some disks need, before they get it.
+    /// Returns the free space in MiB of the fullest pool that `needs` names. `needs` itself is not subtracted.
     pub(crate) fn free_mib_for(&self, node: &Node, used: &Space, needs: &Space) -> u64 {
         let in_named = needs.named.keys().map(|pool| {
             self.allocatable_in(node, pool)

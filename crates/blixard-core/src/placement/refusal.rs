@@ -8,7 +8,8 @@ use crate::host::Unfit;
 use crate::vm::{Network, PublishedPort, VmName};
 use crate::{DeviceName, NodeId};
 
-/// Key of the label that stands for a network in a refusal. Released programs know no other kinds of refusals.
+/// Pseudo label for a missing network. Earlier releases cannot decode a new variant of `RefusalReason`, so each newer
+/// reason is encoded as `LabelMissing` with one of these keys.
 const NETWORK_LABEL: &str = "blixard.network";
 /// Keys that stand for a CPU model, a package, another ability of a host and a cordon, in the same way.
 const CPU_LABEL: &str = "blixard.cpu";
@@ -114,7 +115,8 @@ impl RefusalReason {
         lacks(CORDON_LABEL, &"off")
     }
 
-    /// The text does not name the other VM, which may be in another project.
+    /// Returns the refusal for a device that another VM has. The text does not name that VM, which may be in another
+    /// project.
     pub(super) fn device_taken(name: &DeviceName) -> Self {
         lacks(
             BUSY_LABEL,

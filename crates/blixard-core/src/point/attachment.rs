@@ -1,7 +1,7 @@
 //! Snapshots and backups that a running guest has as read-only disks, from feature level 4 on.
 //!
-//! An attachment ends with the start of the guest that has got it. Its file systems often have the same UUIDs as those
-//! of that guest, which could take one of them for its root at the next boot.
+//! An attachment lasts only until the guest shuts down or reboots. The attached file systems often have the same UUIDs
+//! as the guest's own, so the guest could mount one of them as its root at the next boot.
 
 use std::fmt;
 
@@ -13,7 +13,7 @@ use crate::{PointId, TargetName, UnixMs, VmId, VolumeName};
 /// Length of the serial number of a SCSI disk.
 const SERIAL_CHARS_MAX: usize = 36;
 
-/// One start of a guest. Each has a process of the hypervisor of its own.
+/// One start of a guest, which corresponds to one hypervisor process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct GuestStart {

@@ -75,7 +75,7 @@ pub struct VmPoints {
     pub(crate) snapshot_failure: Option<BackupFailure>,
 }
 
-/// Retention that an admin has set. It applies to all backups before it.
+/// Retention that an admin has set. It applies to all backups that were made before `at`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AdminRetention {
     pub(crate) at: UnixMs,
@@ -504,7 +504,7 @@ impl VmPoints {
 /// Facts about a point, which a replica stores with it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PointInfo {
-    /// Its name in the hypervisor's record of changes.
+    /// Name of the point in the hypervisor's tracking of changed blocks.
     pub mark: PointMark,
     /// Time just before its instant, by the clock of its node.
     pub at: UnixMs,
@@ -515,7 +515,7 @@ pub struct PointInfo {
     /// Time at which the replica has asked for it, by its own clock.
     #[serde(default)]
     pub asked_at: Option<UnixMs>,
-    /// The same instant, as no change of that clock affects it.
+    /// The same instant as `asked_at`, as uptime of the host, which a change of the wall clock does not affect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub asked_uptime: Option<Uptime>,
 }
@@ -538,7 +538,7 @@ impl PointInfo {
         version.is_some() && self.version == version
     }
 
-    /// Returns the point that all of some disks have, if they have the same.
+    /// Given the point of each disk, returns that point if all disks have the same, and `None` otherwise.
     pub fn common(points: &[Option<Self>]) -> Option<Self> {
         let first = *points.first()?;
         if points.iter().any(|point| *point != first) {

@@ -62,7 +62,8 @@ pub(crate) fn check_label_policy(state: &State, policy: &Policy) -> limits::Chec
     Ok(())
 }
 
-/// Checks that a migrating VM keeps its HA and its replicas, as its own definition has to.
+/// Refuses a change of policies that would alter the HA or the number of replicas of a migrating VM. A change of the
+/// definition has the same restriction.
 fn check_migration_goes_on(state: &State, vm: &Vm, policies: &Policies) -> limits::Checked {
     let definition = state.definition(vm);
     let keeps_ha = policies.has_ha(&definition) == state.policies.has_ha(&definition);
@@ -98,7 +99,8 @@ pub(crate) fn change_policy(
             with_other_replicas.push(vm.id);
         }
 
-        // The backups of a VM that comes from another policy expire as that policy has said.
+        // The new retention covers a VM's earlier backups only if this policy has governed them before. If the VM comes
+        // from another policy, they expire by the retention of that policy.
         if sets_retention
             && gives_backups(&state.policies, name, &definition)
             && gives_backups(&policies, name, &definition)

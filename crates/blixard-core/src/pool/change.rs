@@ -84,7 +84,8 @@ impl State {
             .filter(is_in_pool)
     }
 
-    /// Checks that a disk can get a pool. A name that it has already needs no host.
+    /// Checks that a disk can be assigned to a pool. The disk's present pool always passes, even if no host has that
+    /// pool any more.
     pub(crate) fn check_pool_of(&self, disk: DiskId, pool: &PoolName) -> Checked {
         if pool.is_default() || self.pool_of_disk(disk).as_ref() == Some(pool) {
             return Ok(());
@@ -274,7 +275,7 @@ fn remove_pool(state: &mut State, node: NodeId, name: &PoolName, force: bool) ->
     for location in locations.flat_map(BTreeMap::values_mut) {
         if location.pool.as_ref() == Some(name) {
             location.pool = None;
-            // The other copies of the disk are needed as much as before.
+            // A copy in a failed pool was unusable. It must still count as unusable once the pool is removed.
             location.is_lost |= has_failed;
         }
     }
@@ -313,7 +314,8 @@ fn locate(
     Ok(())
 }
 
-/// Has the cluster look for the snapshots of a VM whose pool has just lost its disk. They lay beside that disk.
+/// Has the cluster look for the snapshots of a VM whose pool has just lost its disk. The snapshots were stored beside
+/// that disk, so they may be lost too.
 fn note_lost_file(state: &mut State, node: NodeId, disk: DiskId) {
     let location = state.pools.location(node, disk);
     let is_known = location.is_some_and(|location| location.is_lost);
@@ -322,8 +324,8 @@ fn note_lost_file(state: &mut State, node: NodeId, disk: DiskId) {
     }
 }
 
-/// Gives each disk whose file a node has lost a promotion of its own. The other disks of a failover would wait
-/// for that file without an end.
+/// Gives each disk whose file a node has lost a promotion with an id of its own. Disks with the same promotion are
+/// promoted together, so the other disks of a failover would wait for the lost file forever.
 fn separate_lost_disks(state: &mut State, node: NodeId) {
     for (disk, promotion) in state.storage.promotions.clone() {
         let is_lost = state

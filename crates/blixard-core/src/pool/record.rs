@@ -55,12 +55,12 @@ pub struct PoolStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct DiskLocation {
-    /// Pool that has the copy, or a part of it that has yet to move. None for a pool that was removed.
+    /// Pool that has the copy, or a part of it that has yet to move. `None` if that pool was removed.
     pub pool: Option<PoolName>,
     /// True if that pool works, and no longer has the file.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_lost: bool,
-    /// Part of the change of pool that is done.
+    /// Progress of the move to another pool.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub percent: Option<u8>,
     /// Reason why the last attempt at that change has failed.
@@ -121,7 +121,8 @@ impl Pool {
         }
     }
 
-    /// Returns the folder with its files. The folder is created only once, so it is missing from an empty mount point.
+    /// Returns the folder with the pool's files. Blixard creates that folder only when the pool is added, so a missing
+    /// folder reveals a file system that is not mounted.
     pub fn folder(&self) -> String {
         let path = self.definition.path.trim_end_matches('/');
         format!("{path}/{POOL_FOLDER_PREFIX}{}", self.id)

@@ -48,8 +48,9 @@ impl State {
             .filter_map(move |disk| Some((disk, kind_of_copy(self, disk, node)?)))
     }
 
-    /// Returns true if the state should learn the place in which a node has found its copy of a disk. Files that a failover
-    /// or migration has left there are in no folder of a copy, and keep the last place that was reported.
+    /// Returns true if a node should report the location `found` of its copy of a disk, because the state has another.
+    /// The node finds no location for files that a failover or migration has left behind, so those keep the last
+    /// reported one.
     pub fn is_new_location(
         &self,
         node: NodeId,
@@ -83,7 +84,9 @@ impl State {
             None => Some(disk.owning_vm()),
         };
 
-        // The note in the data directory may be all that shows an old disk as such, and a relocation replaces that note.
+        // A disk in a pool has a second copy of its stamp (the note) in the data directory. Only that note may reveal
+        // that the disk is outdated, and a relocation replaces the note. So the disk moves only once it is known to be
+        // current.
         let is_unverified = kind != CopyKind::Replica
             && self
                 .own_copy(disk)
@@ -128,7 +131,8 @@ fn kind_of_copy(state: &State, disk: DiskId, node: NodeId) -> Option<CopyKind> {
     is_wanted.then_some(CopyKind::Replica)
 }
 
-/// Returns the record that the state keeps of a copy at a location. The usual one in the data directory has none.
+/// Returns the record that the state keeps of a copy at a location. Returns `None` for the usual case: an intact copy
+/// that is in the data directory and belongs there.
 pub(super) fn record_of_location(
     state: &State,
     disk: DiskId,

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use crate::PoolName;
 use crate::vm::{VmDefinition, VolumeDefinition};
 
-/// Amounts of disk space in MiB. That of the data directory needs no allocation, because the scheduler has one for each
-/// pair of a VM and a node.
+/// Amounts of disk space in MiB, by pool. The data directory has a field of its own, so that the usual case needs no
+/// heap allocation: the scheduler builds a `Space` for each pair of a VM and a node.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Space {
     pub(crate) default_mib: u64,
@@ -59,7 +59,7 @@ impl Space {
         }
     }
 
-    /// Subtracts other amounts. None goes below 0.
+    /// Subtracts other amounts, saturating at 0.
     pub(crate) fn remove_all(&mut self, other: &Self) {
         self.default_mib = self.default_mib.saturating_sub(other.default_mib);
         self.named.retain(|pool, mib| {

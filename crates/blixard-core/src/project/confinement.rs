@@ -99,8 +99,8 @@ impl State {
         }
     }
 
-    /// Checks that a project may put a disk into a pool. A pool that any project was granted is closed to the others.
-    /// Their disks stay in it.
+    /// Checks that a project may put a disk into a pool. A pool that any project was granted is closed to the other
+    /// projects, except for the disks that they already have in it.
     pub(crate) fn check_pool_in(&self, project: &str, disk: DiskId, pool: &PoolName) -> Checked {
         let Some(restricted) = self.restricted_project(project) else {
             return Ok(());
@@ -127,7 +127,8 @@ pub(crate) fn complete_in_project(state: &State, definition: &mut VmDefinition) 
     let Some(project) = state.restricted_project(definition.name.project()) else {
         return;
     };
-    // A client that adds a volume by its short name does not see that the list has it.
+    // A client may add a volume by its short name although the list has its full name, so duplicates are dropped. A
+    // list that exceeds the limit is no longer deduplicated, and is refused later.
     let mut volumes = Vec::new();
     for name in &definition.volumes {
         let name = name.in_project(&project.name);

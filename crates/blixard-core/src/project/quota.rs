@@ -1,6 +1,7 @@
 //! Sums up what a project uses, and refuses a change that raises a sum above its limit.
 //!
-//! The sums depend only on definitions and policies. So no move, failover or start changes them, and none is ever refused.
+//! The sums depend only on definitions and policies. So no migration, failover or start changes the sums, and a quota
+//! never refuses one of these.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +23,8 @@ enum Planned<'a> {
 type Volumes<'a> = BTreeMap<&'a VolumeName, &'a VolumeDefinition>;
 
 impl ProjectUse {
-    /// Adds a VM, and takes its volumes from the detached ones. All disks of a VM have the same number of replicas.
+    /// Adds a VM with its volumes, and removes those volumes from `detached` so that they count once. All disks of a VM
+    /// have the same number of replicas.
     fn add_vm(&mut self, definition: &VmDefinition, mut replicas: u8, detached: &mut Volumes<'_>) {
         let mut disk_mib = definition.disk_mib();
         for volume in definition
@@ -106,7 +108,8 @@ fn use_with(state: &State, project: &str, planned: Planned<'_>) -> ProjectUse {
         Planned::Policies(planned) => policies = planned,
     }
 
-    // The node of a deleted VM may be lost, and that must not keep its project from making another.
+    // A VM that is being deleted does not count. The deletion waits for its node, which may be lost, and that must not
+    // keep the project from creating another VM.
     for vm in state.vms_of_project(project, None) {
         if !vm::is_leaving(state, vm) && Some(vm.id) != replaced {
             let definition = state.definition(vm);

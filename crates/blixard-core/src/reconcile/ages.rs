@@ -53,8 +53,8 @@ impl Ages {
 
     fn set_ages(&mut self, local: &mut LocalView, now: UnixMs, steady_ms: u64) {
         for (id, vm) in &mut local.vms {
-            // This estimate is for a state seen for the first time. Unless this is the first look, the state began
-            // after the last one.
+            // First estimates the age from the wall clock. The estimate is kept only for a state that is seen for the
+            // first time. Such a state began after the last look, if there was one, which limits its age.
             let since_last_look = self
                 .looked_ms
                 .map_or(u64::MAX, |looked_ms| steady_ms.saturating_sub(looked_ms));
@@ -74,6 +74,7 @@ impl Ages {
                 first_seen_ms: steady_ms,
                 is_initial: self.looked_ms.is_none(),
             });
+            // Compares the VM with the remembered one in all fields but `for_ms`.
             let at_first = LocalVm {
                 for_ms: age.was.for_ms,
                 ..vm.clone()

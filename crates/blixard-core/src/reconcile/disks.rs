@@ -89,7 +89,7 @@ pub(super) fn delete(vm: VmId, found: &LocalVm, plan: &mut Plan) {
     }
 }
 
-/// Ends a guest that may not run here, and keeps its files.
+/// Kills a guest that must not run here, and keeps its files.
 pub(super) fn keep(vm: VmId, found: &LocalVm, plan: &mut Plan) {
     if matches!(found.state, LocalVmState::Running { .. }) {
         plan.push(AgentStep::Kill { vm });

@@ -18,8 +18,8 @@ pub(super) fn reconcile(
     now: UnixMs,
     plan: &mut Plan,
 ) {
-    // A VM that the state no longer contains may still have a disk based on an image that the catalog no longer
-    // contains.
+    // No image is dropped while the host has a VM that the state does not know. The disk of that VM may be based on an
+    // image that the catalog no longer contains.
     let has_strays = local.vms.keys().any(|id| !state.vms.contains_key(id));
     let ids: BTreeSet<ImageId> = local
         .images

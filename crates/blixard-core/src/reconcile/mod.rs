@@ -14,9 +14,9 @@
 //!  not placed here:   running --Kill--> exited, and its files stay
 //! ```
 //!
-//! A plan is only as good as the replica from which it is made. The agent must not reconcile before its replica has
-//! applied everything that it had applied when the agent last acted. An older replica does not know the VMs created in
-//! between, and the plan would kill their guests.
+//! A plan is only as good as the node's replica of the cluster state. The agent must not reconcile before that replica
+//! has applied everything that it had applied when the agent last acted. An older replica does not know the VMs created
+//! in between, and the plan would kill their guests.
 //!
 //! ```text
 //! mod.rs      the view of the host, the steps, and the plan
@@ -170,7 +170,7 @@ pub enum LocalImage {
     Complete,
     /// The image is being fetched, or waits in the queue, which retries until the image is complete.
     Fetching {
-        /// Need of the cluster for the image, as the queue knows it; nothing when only an operator requested it.
+        /// Need of the cluster for the image, as the queue knows it; `None` when only an operator requested it.
         need: Option<Need>,
         /// Cause of the last failure, for people. It is cleared when data arrives again.
         failure: Option<String>,
@@ -340,7 +340,7 @@ pub fn reconcile(me: NodeId, state: &State, local: &LocalView, now: UnixMs) -> P
 
 /// Plans like [`reconcile`], but only for some VMs. The view needs all images, and no other VMs.
 ///
-/// Returns none if their steps depend on other VMs, or concern images.
+/// Returns `None` if their steps depend on other VMs, or concern images. The caller then needs a full plan.
 #[doc(hidden)]
 pub fn reconcile_vms(
     me: NodeId,
@@ -363,7 +363,8 @@ pub fn reconcile_vms(
     let has_images = needs.keys().all(|image| local.images.contains_key(image));
     plan.actions.sort_by_key(AgentStep::rank);
 
-    // A guest that has taken a boot slot competes with the other VMs.
+    // Boot slots are shared by all VMs of the host, so only a full plan may hand one out. The unlimited count above
+    // serves only to detect that a guest wants a slot.
     let has_taken_slot = boot_slots != usize::MAX;
     if !has_images || has_taken_slot {
         return None;

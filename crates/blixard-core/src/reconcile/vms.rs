@@ -99,7 +99,7 @@ pub(super) fn reconcile_each(
                 disks::delete(id, found, plan)
             }
             (Some((_, at)), Some(found)) if found.epoch > at.epoch => {
-                // The host knows a later placement than the replica, which has to catch up first.
+                // The host knows a later placement than its replica of the cluster state, which has to catch up first.
             }
             (Some((vm, at)), found) if !vm.desired.deleting => {
                 let found = found.filter(|found| !is_blank(found));
@@ -283,7 +283,8 @@ impl VmContext<'_> {
             return self.take_step(migration, MigrationStep::Cancel(reason.to_owned()));
         }
         if migration.stage != MigrationStage::Copying {
-            // A migration that does not know of a new disk would leave that disk behind.
+            // `Stopped` is held back until the state knows of a newly made disk. The migration would otherwise leave
+            // that disk behind.
             let is_known = !local.disks.contains(&DiskId::of_vm(id)) || self.state.is_disk_made(id);
             let awaits_end = migration.stage == MigrationStage::Stopping && is_known;
             return self.leave(found, awaits_end.then_some(migration));
@@ -299,12 +300,13 @@ impl VmContext<'_> {
     fn on(&mut self, found: Option<&LocalVm>) {
         let desired = self.vm.desired.run;
         match found {
+            // The VM may have failed over to this host together with many others, so it waits for a boot slot.
             None if self.state.has_ha(self.vm) && self.at.epoch > 1 => {
                 self.launch_in_turn(desired, 0)
             }
             None => self.launch(0),
             Some(found) if found.run > desired => {
-                // The replica has to catch up with the launched run first.
+                // The host has launched a later run than its replica of the cluster state knows.
             }
             Some(found) => match &found.state {
                 LocalVmState::Busy { what } => self.report_busy(found, *what),
@@ -368,7 +370,8 @@ impl VmContext<'_> {
         }
     }
 
-    /// Returns the time until which a guest waits that has ended with its host.
+    /// Returns the end of the VM's `start_delay`, which counts from the agent's first look at the host. It delays a
+    /// guest that has ended with its host. `None` if no delay applies, or if it is over.
     fn delayed_start(&self) -> Option<UnixMs> {
         let delay = self.definition.start_delay?;
         due(self.unchanged_ms?, delay.ms(), self.now)
@@ -421,8 +424,8 @@ impl VmContext<'_> {
         self.report(self.vm.desired.run, 0, phase, None);
     }
 
-    /// Shuts the guest down for a cold migration, and starts no other. `waiting` is the migration, if that has to learn
-    /// of the end.
+    /// Shuts the guest down for a cold migration, and starts no other. If `waiting` is `Some`, reports the end of the
+    /// guest to that migration.
     fn leave(&mut self, found: Option<&LocalVm>, waiting: Option<&Migration>) {
         let step = match found.map(|found| (found, &found.state)) {
             Some((found, LocalVmState::Busy { what })) => return self.report_busy(found, *what),
@@ -485,7 +488,8 @@ impl VmContext<'_> {
     /// Launches the desired run, or reports that its image is not ready.
     fn launch(&mut self, restarts: u32) {
         let run = self.vm.desired.run;
-        // The cluster takes the disks of an ended run for unchanged, so it must learn of another guest first.
+        // The cluster assumes that the disks of an ended run do not change. So `Preparing` is reported first, and the
+        // launch follows once the state has that report.
         if self.vm.is_run_over() {
             return self.report(run, restarts, Phase::Preparing, None);
         }
@@ -560,7 +564,7 @@ impl VmContext<'_> {
         })
     }
 
-    /// Launches a guest that has not failed, once few enough others boot.
+    /// Launches a guest that has not failed, as soon as a boot slot is free.
     fn resume(&mut self, found: &LocalVm) {
         self.launch_in_turn(found.run, found.restarts);
     }
@@ -579,7 +583,7 @@ impl VmContext<'_> {
 
     /// Repeats a launch that has failed for a reason of the host. That is no restart, because the guest has not run.
     fn host_failed(&mut self, found: &LocalVm, ending: &Ending<'_>, failures: u32) {
-        // A new process has lost the count, but the state shows that an earlier one has given up.
+        // A restart of the agent resets `failures`. `is_run_over` shows that the agent had given up before.
         let retrying = self.definition.restart == RestartPolicy::Always
             || (failures < HOST_FAILURES_MAX && !self.vm.is_run_over());
         if retrying {

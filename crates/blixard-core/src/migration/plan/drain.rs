@@ -14,14 +14,15 @@ use crate::{Change, NodeId, PointId, State, UnixMs, VmId, replica};
 
 /// Migrations that leave one node at a time. More would only share its link.
 const MIGRATIONS_AT_ONCE: usize = 2;
-/// Cancelled migrations after which a VM stays. If cold migrations are allowed, the last attempt is one.
+/// Number of cancelled migrations after which a drain gives up on a VM. If the drain allows cold migrations, the last
+/// attempt is cold.
 pub(crate) const ATTEMPTS_MAX: u8 = 3;
 
 /// Line of a plan, with the change that begins it.
 type Line = (PlannedMigration, Option<Change>);
 
 impl State {
-    /// Returns what has to leave a node, as far as it is still there. `open` has the nodes that answer.
+    /// Returns the VMs, volumes, images and replicas that still have to leave a node. `open` has the nodes that answer.
     pub fn plan_drain(
         &self,
         node: NodeId,
@@ -198,7 +199,8 @@ fn volume_line(
     open: &BTreeSet<NodeId>,
 ) -> Line {
     let line = |to| PlannedMigration::new(MigrationKind::Volume, volume.name.as_str(), node, to);
-    // A volume goes to the node of its VM. A command to send it elsewhere would have no effect, and be repeated.
+    // A volume that a VM lists goes to the node of that VM. A command to send it elsewhere would have no effect, so the
+    // leader would repeat the command forever.
     let awaited_on = state.node_awaiting(&state.storage.volumes[&volume.id]);
     if let Some(to) = awaited_on.filter(|to| !open.contains(to)) {
         let reason = format!("its VM is on node {to}, which does not answer");

@@ -22,7 +22,7 @@ struct Rebalancing<'a> {
     state: &'a State,
     open: &'a BTreeSet<NodeId>,
     loads: Loads<'a>,
-    /// VMs that migrate already, or that have a line.
+    /// VMs that are migrating already, or that have an entry in `lines`. The plan does not move them again.
     moved: BTreeSet<VmId>,
     lines: Vec<PlannedMigration>,
 }
@@ -66,6 +66,7 @@ impl State {
 }
 
 impl<'a> Rebalancing<'a> {
+    /// Returns how full a node is, in millionths: the larger of its reserved shares of CPUs and memory.
     fn share(&self, node: NodeId) -> u64 {
         self.loads[&node].guest_share_ppm(&self.state.nodes[&node].capacity, Default::default())
     }
@@ -126,14 +127,16 @@ impl<'a> Rebalancing<'a> {
                 let load = &self.loads[&to];
                 let filled = load.guest_share_ppm(&state.nodes[&to].capacity, vm.reserved());
                 let highest = left.max(filled);
-                // An even load is not worth an emulated guest.
+                // A more even load does not justify a worse host: one without KVM, or without a router that the guest
+                // needs.
                 let is_as_good =
                     state.fallbacks_on(to, &definition) <= state.fallbacks_on(from, &definition);
                 if highest < share
                     && is_as_good
                     && check_target(state, vm, mode, (to, load), self.open, None).is_ok()
                 {
-                    // Among equal migrations, that of a running guest also moves real load.
+                    // Among equal migrations, a live one is preferred: a stopped VM only reserves resources, and a
+                    // running guest uses them.
                     let is_idle = mode != MigrationMode::Live;
                     let rank = (highest, is_idle, state.mib_to_copy(vm, to), filled, to);
                     choices.push((rank, *vm, mode));

@@ -452,8 +452,9 @@ pub(crate) fn check_target(
     Ok(fit)
 }
 
-/// Describes the failed pool that has a node's replica of a VM. The disks may have got another pool since. A replica
-/// that is lost is copied anew.
+/// Returns the reason why a node cannot use its replica of a VM, if the replica's pool has failed. That is the pool
+/// where the replica lies, which may differ from the pool that the definition names now. A replica whose file is lost
+/// is no obstacle, because the migration copies it anew.
 fn failed_pool_of_replica(state: &State, vm: &Vm, node: NodeId) -> Option<String> {
     let volumes = state.volumes_of(vm.id).map(|(id, _)| id);
     volumes

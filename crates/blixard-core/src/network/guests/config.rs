@@ -49,7 +49,7 @@ pub struct RoutedGuest {
     /// True if it has a card in a LAN.
     #[serde(default)]
     pub has_lan: bool,
-    /// True if such a card has its only default route.
+    /// True if the guest's default route is through a LAN. The router's DHCP then offers no default route.
     #[serde(default)]
     pub has_lan_gateway: bool,
     /// Names that it may resolve. Without a value, all.
@@ -61,11 +61,11 @@ pub struct RoutedGuest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct NameScope {
-    /// Project of the names without one.
+    /// Project in which a name without a project is looked up.
     pub home: ProjectName,
     /// Projects whose names it resolves.
     pub projects: BTreeSet<ProjectName>,
-    /// VMs of other projects that admit it by a rule.
+    /// Names of the VMs in other projects that have an `allow` rule for this guest.
     pub others: BTreeSet<String>,
 }
 
@@ -126,7 +126,7 @@ impl NameScope {
     }
 }
 
-/// Rule with the addresses of its VMs.
+/// Permission to connect to a guest: an `allow` rule or the default of a project, resolved to source addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Grant {
@@ -144,7 +144,8 @@ pub struct ListenedPort {
     pub port: PublishedPort,
     /// Address of the guest.
     pub guest: Ipv4Addr,
-    /// True if the guest has a card in a LAN, through which it would answer the address of a client.
+    /// True if the guest must not see the addresses of clients. It has a card in a LAN, and would send its replies to
+    /// such an address through that card instead of the router.
     #[serde(default)]
     pub hides_clients: bool,
 }
@@ -183,7 +184,7 @@ struct Client<'a> {
 struct Sources<'a> {
     members: &'a [Member<'a>],
     clients: Vec<Client<'a>>,
-    /// Addresses of the VMs of each project. A cluster with only `default` has none here.
+    /// Addresses of the VMs of each project. Empty if the cluster has only the project `default`.
     by_project: BTreeMap<&'a str, Vec<Ipv4Addr>>,
     /// VMs with a rule that names a project.
     crossing: Vec<&'a Member<'a>>,
@@ -202,6 +203,7 @@ impl Sources<'_> {
 
         let mut grants = Vec::new();
         if !card.isolate {
+            // Without projects, `by_project` is empty, and `?` returns `None`: all connections are accepted.
             let mut sources = self.by_project.get(project)?.clone();
             sources.extend(clients.iter().map(|client| client.address));
             grants.push(Grant {
@@ -296,7 +298,7 @@ impl Member<'_> {
 }
 
 impl State {
-    /// Returns the configuration of a node's router and its routes, or none while the cluster has no private network.
+    /// Returns the configuration of a node's router and its routes, or `None` while the cluster has no private network.
     pub fn network_of(&self, me: NodeId) -> Option<(RouterConfig, MeshRoutes)> {
         let subnet = self.network.subnet()?;
         let node = self.nodes.get(&me)?;
@@ -433,7 +435,8 @@ fn routed_guest(member: &Member<'_>, sources: &Sources<'_>) -> RoutedGuest {
         .publish
         .iter()
         .filter(|published| published.at.is_some());
-    // A card after the main one was added later, and the guest may not have configured it yet.
+    // Only the LAN cards before the main card can provide the default route. A card after the main one was added later,
+    // and the guest may not have configured it yet.
     let mut leading = member
         .definition
         .network_cards

@@ -60,7 +60,8 @@ fn private_address(state: &State, vm: &Vm) -> Option<Ipv4Addr> {
     state.network.address(vm.id)
 }
 
-/// Returns true if a rule opens the wanted ports. A rule without ports opens all, and a question without ports takes any.
+/// Returns true if a rule opens the wanted ports. A rule without ports opens all. If `wanted` is `None`, any rule
+/// matches.
 fn covers(rule: &Allow, wanted: Option<Ports>) -> bool {
     match (rule.ports, wanted) {
         (Some(open), Some(wanted)) => open.contain(&wanted),

@@ -11,9 +11,11 @@ use crate::network::addresses::Subnet;
 /// Second bytes of the subnets that a cluster prefers. Most clouds, Kubernetes and home routers have their defaults in
 /// other parts of 10.0.0.0/8.
 const PREFERRED: RangeInclusive<u8> = 160..=239;
-/// Those that it takes otherwise. k3s has its defaults below them, and Podman and Kubernetes above.
+/// Second bytes of the subnets for when all preferred ones are in use. k3s has its defaults below this range, and
+/// Podman and Kubernetes above.
 const RESERVE: RangeInclusive<u8> = 48..=87;
-/// The default network of Google Cloud, with the length of its prefix. Hosts there have no route for it.
+/// The default network of Google Cloud, with the length of its prefix. Hosts there have no route that reveals it, so
+/// the whole network counts as used if a member has an address in it.
 const GOOGLE_CLOUD: (Ipv4Addr, u8) = (Ipv4Addr::new(10, 128, 0, 0), 9);
 
 impl State {
