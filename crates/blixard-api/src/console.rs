@@ -61,7 +61,8 @@ impl ConsolePosition {
     }
 }
 
-/// Returns some of the bytes after the first `at` ones. The slice is empty only at the end of the queue.
+/// Returns the contiguous bytes of the queue that begin at index `at`, which may be only a part of the rest. The slice
+/// is empty only if `at` is the end of the queue.
 pub fn bytes_after(queue: &VecDeque<u8>, at: usize) -> &[u8] {
     let (front, back) = queue.as_slices();
     if at < front.len() {

@@ -69,7 +69,7 @@ impl FaultKind {
         (Self::Internal, "The node had an internal error."),
     ];
 
-    /// Returns the code of a fault of this kind about which no more is known.
+    /// Returns the code for a fault of this kind that has no more specific code.
     fn general_code(self) -> ErrorCode {
         match self {
             Self::BadRequest => ErrorCode::InvalidRequest,
@@ -218,7 +218,8 @@ impl Fault {
     /// Returns the message, with its mentions of hosts.
     pub fn message_text(&self) -> Text {
         match &self.parts {
-            // The field `message` is public, so a program may have replaced that text alone.
+            // The field `message` is public, so a program may have changed it without changing `parts`. The parts are
+            // used only while they still match the message.
             Some(parts) if parts.message.to_string() == self.message => parts.message.clone(),
             _ => Text::from_released(&self.message),
         }
@@ -245,7 +246,8 @@ impl Fault {
         fault
     }
 
-    /// Reads the body of a response. The fault of a node before release 0.4.0 gets its code here.
+    /// Parses the body of an error response. A node before release 0.4.0 sends neither code nor next step, so both are
+    /// derived from the kind and the message of its fault.
     pub fn decode(body: &[u8]) -> Option<Self> {
         let fault: Self = serde_json::from_slice(body).ok()?;
         if fault.code != ErrorCode::Unknown || fault.next_step.is_some() {
@@ -295,7 +297,8 @@ impl From<Rejection> for Fault {
             RefusalClass::OverQuota | RefusalClass::Conflict => FaultKind::Conflict,
         };
 
-        // Below feature level 5, the state answers with a sentence.
+        // Below feature level 5, the state machine rejects a command with only a sentence. The code and the next step
+        // are derived from that sentence.
         if let Rejection::Invalid(sentence)
         | Rejection::NotAllowed(sentence)
         | Rejection::OverQuota(sentence)

@@ -29,7 +29,7 @@ use tokio::time::timeout;
 
 /// Time limit for each side's first message.
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Content for which the node sends one byte.
+/// The node sends one progress byte to the client each time that it has read this many bytes of the file.
 const PROGRESS_BYTES: usize = 1 << 20;
 #[cfg(target_os = "linux")]
 const SEND_FLAGS: SendFlags = SendFlags::NOSIGNAL;
@@ -154,7 +154,7 @@ impl FileOffer {
 }
 
 impl FileProgress {
-    /// Tells the client that more bytes were read. A client that does not read misses that.
+    /// Tells the client that more bytes were read. Never waits: if the socket's buffer is full, the report is dropped.
     ///
     /// # Errors
     /// When the client has ended.

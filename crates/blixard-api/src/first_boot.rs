@@ -127,7 +127,8 @@ pub fn has_header(text: &str) -> bool {
         || OTHER_HEADERS.iter().any(|header| text.starts_with(header))
 }
 
-/// Returns true when a line has a type followed by a key of that type. Options may come before them.
+/// Returns true if a line of `authorized_keys` has the name of a key type, followed by a complete base64 key of that
+/// type. Options may come before the name.
 pub fn is_authorized_key(line: &str) -> bool {
     let mut pairs = line.split_whitespace().zip(line.split_whitespace().skip(1));
     pairs.any(|(name, key)| {
@@ -185,7 +186,8 @@ fn check_format(text: &str, has_ssh_keys: bool) -> Result<Option<&'static str>, 
 
     if let Some(error) = Parser::new_from_str(text).find_map(Result::err) {
         let reason = error.info().to_string();
-        // cloud-init's parser allows any indentation inside brackets and quotes.
+        // cloud-init's parser allows any indentation inside brackets and quotes, but this parser does not. So errors
+        // about indentation are ignored, unless a tab causes them.
         if !reason.contains("indent") || reason.contains("tab") {
             return Err(FirstBootError::Yaml {
                 line: error.marker().line(),

@@ -14,8 +14,9 @@ pub const STALE_HEADER: &str = "x-blixard-stale";
 pub const CONSOLE_UPGRADE: &str = "blixard-console";
 /// Protocol in the `Upgrade` header of requests for a tunnel to a port or to the screen of a guest.
 pub const TUNNEL_UPGRADE: &str = "blixard-tunnel";
-/// Header with the project of names without one, and of lists. `*` lists all projects that the client may see. Without
-/// the header, responses leave out the names of all projects but `default`, because releases before 0.4.0 refuse them.
+/// Header with the project of a request. It applies to names that have no project, and selects what lists show. `*`
+/// lists all projects that the client may see. Without the header, responses leave out the names of all projects but
+/// `default`, because releases before 0.4.0 refuse such names.
 pub const PROJECT_HEADER: &str = "x-blixard-project";
 /// Value of [`PROJECT_HEADER`] for all projects.
 pub const ALL_PROJECTS: &str = "*";

@@ -1,7 +1,8 @@
 //! The control API of Blixard: requests, responses, errors and the client.
 //!
-//! The API is HTTP with JSON over the `blixard/api/1` protocol, whose streams run over QUIC. A node serves clients whose
-//! key the cluster knows. This crate contains no part of a node, so programs that only talk to a cluster need no other.
+//! The API is HTTP with JSON over the `blixard/api/1` protocol, whose streams run over QUIC. A node serves clients
+//! whose key the cluster knows. This crate contains no code of a node. A program that only talks to a cluster needs
+//! just this crate.
 //!
 //! ```no_run
 //! # async fn list() -> anyhow::Result<()> {

@@ -1,7 +1,8 @@
 //! Keys and user certificates in the formats of OpenSSH.
 //!
-//! Each vm has an authority, whose key the nodes derive from the login secret. The guest trusts it for logins as
-//! root. A node signs the key of each client that may operate the vm, so guests need no list of clients.
+//! Each VM has a certificate authority, whose key the nodes derive from the cluster's login secret. The guest trusts
+//! that authority for logins as root. A node signs the key of each client that may operate the VM, so guests need no
+//! list of clients.
 //!
 //! All keys use ECDSA, because OpenSSH verifies Ed25519 with slow code: each signature takes more than a tenth of a
 //! second in an emulated guest, and a login has several.
@@ -113,12 +114,12 @@ impl Key {
         Self::derive("blixard ssh authority 1", secret)
     }
 
-    /// Returns the key with this private number, if that is one.
+    /// Returns the key with this private scalar, or `None` if the number is not a valid P-256 scalar.
     pub fn from_private(number: &[u8; 32]) -> Option<Self> {
         SecretKey::from_slice(number).ok().map(Self)
     }
 
-    /// Returns the private number.
+    /// Returns the private scalar.
     pub fn to_private(&self) -> [u8; 32] {
         self.0.to_bytes().into()
     }
@@ -132,7 +133,7 @@ impl Key {
         let mut stream = blake3::Hasher::new_derive_key(purpose)
             .update(secret)
             .finalize_xof();
-        // One of four billion numbers is too large for a key.
+        // About one in four billion numbers is too large for a P-256 scalar. The next number is tried then.
         loop {
             let mut number = [0; 32];
             stream.fill(&mut number);
@@ -142,7 +143,8 @@ impl Key {
         }
     }
 
-    /// Returns the public half. It takes a multiplication on the curve, so the key does not compute it in advance.
+    /// Returns the public key. Each call costs a multiplication on the curve, which is why the public key is not
+    /// computed in advance.
     pub fn public_key(&self) -> PublicKey {
         PublicKey(self.0.public_key().into())
     }
@@ -159,6 +161,7 @@ impl Key {
         .concat();
         let padding = section.len().next_multiple_of(8) - section.len();
         section.extend((1..).take(padding));
+        // No encryption: the name of the cipher, the name of the key derivation, and its options.
         let cipher = strings(&[b"none", b"none", b""]);
         let count = 1_u32.to_be_bytes();
         let file = [
@@ -191,6 +194,7 @@ impl Key {
             &strings(&[name.as_bytes(), &strings(&[USER.as_bytes()])]),
             &begin_s,
             &(end.0 / 1000).to_be_bytes(),
+            // Critical options, extensions, a reserved field, and the key of the authority.
             &strings(&[b"", &extensions, b"", &self.public_key().blob()]),
         ]
         .concat();

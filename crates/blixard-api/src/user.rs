@@ -28,7 +28,7 @@ use blixard_transport::{
 /// Variable that sets the folder.
 const DIR_VARIABLE: &str = "BLIXARD_STATE_DIR";
 const SIGNED_IN_FILE: &str = "signed-in";
-/// Maximum size of a file. A larger one is neither a ticket nor a path.
+/// Maximum size of a file in the state folder. A larger file cannot be a ticket or a path.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 /// Maximum number of files read from one folder. Only a test that does not clean up has more clusters or nodes on one
 /// host.

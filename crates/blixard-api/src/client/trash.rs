@@ -1,4 +1,5 @@
-//! Requests about the trash, and about what other requests give up. [`ClientError`] describes the errors of all of them.
+//! Requests about the trash, and about what the forced removal of a node would lose. [`ClientError`] describes the
+//! errors of all these requests.
 
 use blixard_core::{GroupName, NodeId};
 use http::Method;
@@ -28,7 +29,7 @@ impl Client {
             .await
     }
 
-    /// Deletes a VM or volume without the trash, and also its earlier entries there.
+    /// Deletes a VM or volume for good, bypassing the trash. Also deletes its earlier entries in the trash.
     pub async fn purge(&self, of: &GroupName) -> Result<(), ClientError> {
         let path = format!("{}/purge", path_of(of));
         self.call(Method::POST, &path, None::<&()>).await

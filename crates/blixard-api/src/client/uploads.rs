@@ -28,9 +28,9 @@ impl Client {
             .await
     }
 
-    /// Has a node on this host read a whole regular file as a blob, and calls `progress` with each amount that it has
-    /// read. Returns none if the node cannot, because it is on another host or of an older release. The file's position
-    /// stays as it is.
+    /// Passes an open regular file to a node on this host, which reads the whole file as a blob. Calls `progress` with
+    /// each number of bytes that the node has read. Returns `None` if the node cannot take the file, because the node
+    /// is on another host or of an older release. The file's position does not change.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -47,6 +47,7 @@ impl Client {
             if let Ok(stream) = offer.give(&listener, file).await {
                 follow_progress(stream, progress).await;
             }
+            // Never completes, so that only the response to the request ends the `select!` below.
             pending().await
         };
         let request = Request::post("/v1/blobs/local").header(CONTENT_TYPE, "application/json");
@@ -66,7 +67,8 @@ impl Client {
         request: http::request::Builder,
         body: Body,
     ) -> Result<BlobView, ClientError> {
-        // The content can be sent only once, so this request first waits until the node is not busy.
+        // The content can be sent only once, so the upload cannot be retried while the node is busy. A cheap request,
+        // which can be retried, therefore goes first and waits until the node is not busy.
         self.cluster_without_digest(true).await?;
         let answer = self
             .once(

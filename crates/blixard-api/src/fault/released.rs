@@ -10,7 +10,8 @@ const ADVICE_WORDS: &str = "add ask attach check choose correct create delete de
                             leave log make name read remove restart restore run see send set start stop try unmount \
                             upload use wait write";
 
-/// Released texts, each with the kind of its fault and its code.
+/// Fragments of the messages that earlier releases send. A fault of the given kind whose message contains the fragment
+/// gets the given code.
 const RELEASED: &[(FaultKind, &str, ErrorCode)] = &[
     (
         FaultKind::NotFound,
@@ -56,7 +57,8 @@ pub(super) fn fault_of(kind: FaultKind, general_code: ErrorCode, sentence: &str)
     let code = released_code(kind, sentence).unwrap_or(general_code);
     let fault = Fault::with_code(kind, code, sentence);
     match advice_in(sentence) {
-        // The advice in that sentence is older than the drain.
+        // The released message for `NodeHasVms` was written before `blixard host drain` existed. That fault keeps the
+        // current next step of its code instead.
         Some(advice) if code != ErrorCode::NodeHasVms => fault.with_hint(advice),
         _ => fault,
     }

@@ -302,6 +302,7 @@ impl OperationProgress {
 
     /// Describes a job from the answer of its node. `step` says what the job does.
     pub fn of_job(id: OperationId, step: &str, answer: super::ProgressView) -> Self {
+        // The node works on another job, or on no job.
         if answer.job != Some(id.into()) {
             return Self::new("waiting for its turn");
         }
