@@ -24,7 +24,7 @@ use blixard_runtime::tasks::{TaskGuard, spawn_tied};
 /// Bytes requested around a read whose content is missing. Guests tend to read nearby next, and each request costs a
 /// round trip.
 const WINDOW_BYTES: u64 = 256 << 10;
-/// Bytes requested instead when the content right before is present, which suggests a sequential read.
+/// Bytes requested instead of `WINDOW_BYTES` when the preceding window is present, which suggests a sequential read.
 const RUN_BYTES: u64 = 1 << 20;
 /// Bytes at the beginning of a disk that must be present before its guest is started. They include the boot sector and
 /// the partition table.
@@ -51,6 +51,7 @@ pub enum ReadError {
 /// Range of a blob that a reader waits for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Demand {
+    /// Number of the registration, by which its `PriorityGuard` removes this range.
     number: u64,
     pub(super) blob: BlobHash,
     pub(super) bytes: Range<u64>,
@@ -104,7 +105,7 @@ impl Demands {
         blobs.filter_map(|blob| reads.get(blob).copied()).max()
     }
 
-    /// Notifies of ranges that are added, not of those that are removed.
+    /// Returns a receiver that is notified when ranges are added, but not when ranges are removed.
     pub(super) fn watch(&self) -> watch::Receiver<Priorities> {
         self.priorities.subscribe()
     }
@@ -158,7 +159,8 @@ pub struct PartialBlob {
 }
 
 impl Images {
-    /// Opens a blob for reading while it is fetched. The caller has to keep the blob and to have it fetched.
+    /// Opens a blob for reading while it is fetched. The caller must protect the blob from removal with `keep`, and
+    /// must start its fetch.
     pub fn open_partial(&self, part: Part) -> PartialBlob {
         let (known, present) = watch::channel(ChunkRanges::empty());
         let images = self.clone();
@@ -171,6 +173,7 @@ impl Images {
         }
     }
 
+    /// Keeps `known` equal to the whole 16 KiB groups of the blob that are present. Never returns.
     async fn observe(&self, part: Part, known: watch::Sender<ChunkRanges>) {
         loop {
             let mut changes = self.inner.store.watch(part);
@@ -186,8 +189,8 @@ impl Images {
         }
     }
 
-    /// Requests the parts that a guest needs before it can start: all but the disk, and the beginning of the disk. They
-    /// come before everything else, until the returned registrations are dropped.
+    /// Requests the content that a guest needs before it can start: each part of the image other than the disk, and the
+    /// beginning of the disk. This content is fetched before everything else, until the returned guards are dropped.
     pub fn prioritize_boot(&self, manifest: &Manifest) -> Vec<PriorityGuard> {
         let disk = manifest.disk().map(|disk| disk.part);
         let whole = manifest
@@ -223,9 +226,9 @@ impl Images {
         }
     }
 
-    /// Returns true if a guest can start and read the rest of its disk while it is fetched. For that, all parts but the
-    /// disk must be complete, and the beginning of the disk present. Complete parts that are not sealed are verified
-    /// and sealed here.
+    /// Returns true if a guest can start now, and read the rest of its disk while the disk is fetched. For that, the
+    /// beginning of the disk must be present, and all other parts must be complete. Complete parts that are not sealed
+    /// are verified and sealed here.
     ///
     /// # Errors
     /// When the disk fails, or a part does not match its hash.
@@ -294,7 +297,8 @@ impl PartialBlob {
                 present.wait_for(|present| present.is_superset(&chunks)),
             )
             .await;
-            // The observer task holds the sender, and ends only together with this reader.
+            // Only the time limit can fail this wait. The channel stays open, because the observer task holds the
+            // sender and ends only together with this reader.
             if !matches!(arrived, Ok(Ok(_))) {
                 return Err(ReadError::TooLate { range, time_limit });
             }
@@ -329,6 +333,7 @@ impl PartialBlob {
             ))
         };
         let length = usize::try_from(range.end - range.start).map_err(|error| failed(&error))?;
+        // `Reading` returns whole groups, so the bytes of the first group before `range.start` are cut off below.
         let skipped = usize::try_from(range.start % GROUP_BYTES).map_err(|error| failed(&error))?;
         let chunks = ChunkRanges::bytes(range.clone());
         let mut reading = Reading::new(&self.images.inner.store, self.part, chunks, false);

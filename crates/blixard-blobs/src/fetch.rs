@@ -6,9 +6,10 @@
 //! is tried again after a pause. Content is verified before it is written, so content that arrives twice, late or wrong
 //! does no harm. Verified content is never requested again, neither by this fetch nor by one after a crash.
 //!
-//! For a disk, the index of its chunks is fetched first. Zeros, and blocks that other images of this node contain, are
-//! not requested. They are added once the content next to them has arrived, because it comes with the hashes that prove
-//! them (`gather.rs`).
+//! For a disk, the index of its chunks is fetched first. The index shows the *local content*: zeros, and blocks that
+//! other images of this node contain. Local content is not requested. It is copied into the blob once it is *proven*,
+//! that is, checked against the hash tree of the blob. The hashes for that check arrive with the neighboring content
+//! (`gather.rs`).
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -36,10 +37,11 @@ use super::{Images, Progress};
 /// this node anyway.
 const WINDOW_BYTES: u64 = 4 << 20;
 
-/// Time limit for copying local content when no source delivers. The sources are tried again after it. Half of the time
-/// that a guest's read waits by default.
+/// Time limit for copying local content when no source delivers. The sources are tried again afterwards. The limit is
+/// half of the time that a read of a guest waits by default.
 const LOCAL_COPY_MAX: Duration = Duration::from_secs(60);
 
+/// Returns the demanded range, widened at both ends to multiples of `WINDOW_BYTES`.
 fn window(demand: &Demand) -> Range<u64> {
     let Range { start, end } = demand.bytes;
     start / WINDOW_BYTES * WINDOW_BYTES..end.checked_next_multiple_of(WINDOW_BYTES).unwrap_or(end)
@@ -83,7 +85,7 @@ impl Images {
             };
             bytes_done = bytes_done.saturating_add(here);
         }
-        // Keep the value of the previous attempt until this one has its own.
+        // Keep `bytes_sparse` of the previous attempt until this attempt has computed it from the chunk index.
         let bytes_sparse = progress.borrow().bytes_sparse;
         progress.send_replace(Progress {
             bytes_done,
@@ -100,8 +102,8 @@ impl Images {
                 self.check_space(index.bytes).await?;
                 self.fetch_parts(&[index], None, &holders, progress).await?;
             }
-            // An index that was here before may have arrived right before the node was killed. It can be read only once
-            // it is sealed.
+            // Also finish an index that was already complete: the node may have been killed before sealing it, and only
+            // a sealed index can be read.
             self.finish_part(index, was_present).await?;
         }
 
@@ -111,12 +113,14 @@ impl Images {
             None => 0,
         };
         progress.send_modify(|progress| progress.bytes_sparse = bytes_sparse);
-        // Check the space before the content is cut into pieces: what fits on this disk makes a bounded number of them.
-        // Zeros take no space.
+        // Check the space before the content is cut into pieces. That also bounds the number of pieces, because the
+        // content must fit on this disk. Zeros take no space.
         let expected = self.inner.pending.expect(progress);
+        // Asks for 0 more bytes, because `check_room` already counts this fetch among the pending ones.
         match self.check_room(0).await {
             Ok(()) => expected.reserve_space(),
-            // A guest that already reads the image cannot wait for space: its disk would fail.
+            // Exceed `cache.max` if a guest already reads the image. The guest cannot wait for space: its disk would
+            // fail.
             Err(_)
                 if self
                     .inner
@@ -128,14 +132,17 @@ impl Images {
         let room_bytes = progress.borrow().room_bytes();
         self.check_space(room_bytes).await?;
 
+        // `local` shrinks as content is copied or left to the sources. `found_here` keeps all that was found, for the
+        // case that no source delivers.
         let found_here = local.clone();
         if let Some(found) = local.take() {
             local = Some(self.gather_unread(found, progress).await?);
         }
         loop {
             local = local.filter(|left| !left.ranges.is_empty());
-            // Local content that is still unproven can be proven once the rest has arrived. A guest that reads it now
-            // cannot wait for that, so it is fetched.
+            // Local content that is still unproven can be proven once the rest has arrived. A guest that reads such
+            // content now cannot wait for that. So the content is removed from `local`, and the fetch restarts to
+            // request it from the sources.
             let fetched = tokio::select! {
                 fetched = self.fetch_parts(&parts, local.as_ref(), &holders, progress) => fetched,
                 // Only groups that are completely local matter. The missing blocks of other groups are fetched anyway,
@@ -159,6 +166,7 @@ impl Images {
                 }
                 fetched => fetched?,
             };
+            // The loop ends only after a round that had no local content left and found nothing missing.
             local = match local {
                 None if was_missing => None,
                 None => break,
@@ -175,8 +183,9 @@ impl Images {
         Ok(())
     }
 
-    /// Copies local content into the blob, which may take long. Stops when a reader needs content that is still
-    /// missing. The range around that read is then fetched first, and is no longer part of the returned ranges.
+    /// Copies local content into the blob, which may take long, and returns the local content that is left. Stops early
+    /// when a reader needs content that is still missing. The range around that read is then left out of the result, so
+    /// that it is fetched from the sources.
     async fn gather_unread(
         &self,
         found: Local,
@@ -243,8 +252,8 @@ impl Images {
             .map_err(|error| FetchError::Storage(format!("compare with other images: {error}")))
     }
 
-    /// Fetches the missing content of some parts, without the content that was found on this node. Returns true if
-    /// there was any.
+    /// Fetches the missing content of some parts, except the ranges of `local`. Returns true if there was anything to
+    /// fetch.
     async fn fetch_parts(
         &self,
         parts: &[Part],
@@ -284,6 +293,7 @@ impl Images {
     ) -> Result<(), FetchError> {
         let mut demands = self.inner.demands.watch();
         demands.mark_changed();
+        // Holders that need no new task. This node is among them from the start, so that it never asks itself.
         let mut known = BTreeSet::from([self.inner.transport.id()]);
         let mut serving = JoinSet::new();
         loop {
@@ -334,7 +344,8 @@ impl Images {
         match self.complete_bytes(part.hash) {
             Some(bytes) if bytes == part.bytes => {}
             Some(bytes) => {
-                // Its file may have been truncated by another program.
+                // The length differs from the manifest. If another program has truncated the file, rehashing reports
+                // that as damage. Otherwise the manifest is wrong.
                 self.rehash(part, |_| ()).await?;
                 return Err(FetchError::WrongSize {
                     hash: part.hash,

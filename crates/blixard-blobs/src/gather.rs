@@ -1,13 +1,13 @@
 //! Copies content that is already on this host into a blob.
 //!
-//! Chunk indexes are not trusted. Fetched content comes with the hashes that prove it, and these are also the hashes of
-//! the content next to it. So the local bytes below a node of the hash tree are accepted if they have the hash that the
-//! node's parent names. The parents are checked on the way down from the blob's own hash. A blob that was found
-//! completely on this host is proven by its own hash alone. Content that does not match is discarded, and fetched as if
-//! it had not been found.
+//! Chunk indexes say which content is on this host, but they are not trusted. Fetched content comes with the pairs of
+//! hashes on its path through the blob's hash tree, and each pair also has the hash of the neighboring subtree. So the
+//! local bytes of a subtree are accepted if they match the hash in the pair of its parent. The pairs are checked on the
+//! way down from the blob's own hash. A blob that was found completely on this host is proven by its own hash alone.
+//! Content that does not match is discarded, and fetched as if it had not been found.
 //!
-//! Some blocks of a 16 KiB group may be found and others fetched. The group is assembled from both, and accepted if it
-//! has its hash.
+//! A 16 KiB group is a leaf of the hash tree. Some of its 4 KiB blocks may be found and others fetched. The group is
+//! assembled from both, and accepted if it matches its hash.
 //!
 //! States of a range that was found: *unproven* until content next to it has arrived, then *accepted* or *discarded*.
 
@@ -44,6 +44,7 @@ struct Batch {
     bytes: u64,
     /// Part of `bytes` that is in the store already.
     known_bytes: u64,
+    /// Ranges of the batch that are zeros. Their disk space is freed after the write.
     zeros: Vec<Range<u64>>,
 }
 
@@ -162,6 +163,7 @@ struct Search<'a> {
     /// Content that was found, and is neither present nor discarded.
     local: ChunkRanges,
     batch: Batch,
+    /// Byte ranges whose local content is damaged or cannot be proven. The caller discards them, so they are fetched.
     bad: Vec<Range<u64>>,
     sender: mpsc::Sender<Batch>,
 }
@@ -231,6 +233,8 @@ impl Search<'_> {
             zeros.extend(read.zeros);
         }
         if at.digest(&content) != digest {
+            // A mismatch shows wrong content only if the group has all its blocks. Otherwise the missing blocks may yet
+            // arrive.
             if (&self.local | &self.present).is_superset(&range) {
                 self.bad.push(at.start..at.end);
             }
@@ -310,6 +314,7 @@ impl Search<'_> {
             blocks.push((at, digest));
             return Some(digest);
         };
+        // A parent precedes its children in `pairs`. This placeholder is replaced once their hashes are known.
         let place = pairs.len();
         pairs.push(at.pair([0; 32], [0; 32]));
         // Visit both children, so that all damaged chunks are found at once.

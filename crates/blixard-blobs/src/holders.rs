@@ -17,17 +17,18 @@ use tokio::time::timeout;
 use super::plan::Tier;
 use blixard_transport::{ConnectError, Connection, Protocol, Transport, refusal};
 
-/// Longest round trip to a near source, for nodes that name no site. A busy link alone adds 100 ms and more, and must
-/// not make nearby nodes look far. So this limit only distinguishes continents. Sites are distinguished by their names.
+/// Longest round trip at which a source counts as near, if this node or the source has no `site` label. A busy link
+/// alone adds 100 ms and more, and must not make nearby nodes look far. So this limit only distinguishes continents.
+/// Sites are distinguished by their labels.
 const NEAR_ROUND_TRIP_MAX: Duration = Duration::from_millis(150);
 
 /// Maximum length of a source's answer about its ranges, in bytes.
 const ANSWER_BYTES_MAX: u32 = 1 << 20;
-/// Maximum length of a 32-bit number with 7 bits per byte.
+/// Maximum length of the prefix that gives the length of an answer: a 32-bit varint with 7 bits per byte.
 const LENGTH_BYTES_MAX: usize = 5;
 
-/// Kind of a source's failure. Later variants explain better why an image does not arrive: they last longer, or are
-/// rarer.
+/// Kind of a source's failure. The order matters: a later variant lasts longer or is rarer, so it explains better why
+/// an image does not arrive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SourceFault {
     /// The source is fetching the image itself, and has none of the missing content.
@@ -122,6 +123,7 @@ impl Holder {
             let (mut send, mut recv) = connection.open_bi().await.ok()?;
             send.write_all(&secret).await.ok()?;
             send.finish().ok()?;
+            // The node answers with one byte if it accepts the secret.
             let answer = recv.read_to_end(1).await.ok()?;
             Some(!answer.is_empty())
         });
@@ -142,6 +144,7 @@ impl Holder {
 /// Time limit for a node to check a ticket.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// Connected holder, with the state that its workers share.
 #[derive(Debug)]
 pub(super) struct Source {
     pub(super) holder: Holder,

@@ -1,7 +1,7 @@
 //! Import of blobs: content is copied to this host's disk, hashed, and protected from removal until an image keeps it.
 //!
-//! The content is read once. One thread writes it while another hashes and indexes it. A file on the file system of
-//! the store is not written at all if that has reflinks.
+//! The content is read once. One thread writes it while another hashes and indexes it. If the source is a file on the
+//! file system of the store, and that file system supports reflinks, the content is not written at all.
 
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -70,8 +70,8 @@ impl Images {
         self.import_with(bytes, None, true).await
     }
 
-    /// Imports a regular file like [`Self::import`]. Calls `admit` with the length of each piece, and fails when that
-    /// does. Later changes of the file do not reach the blob.
+    /// Imports a regular file like [`Self::import`]. Calls `admit` with the length of each batch that is read, and
+    /// fails if `admit` fails. Later changes of the file do not reach the blob.
     ///
     /// # Errors
     /// When the file is empty or unreadable, or the disk is full or fails.
@@ -103,7 +103,8 @@ impl Images {
             .await
     }
 
-    /// Imports a blob and, if `is_cut` is set, creates its chunk index. `copy` has the content already.
+    /// Imports a blob and, if `is_cut` is set, creates its chunk index. If `copy` is `Some`, that file already has the
+    /// content: `bytes` is then only hashed, not written.
     async fn import_with(
         &self,
         bytes: impl Stream<Item = io::Result<Bytes>> + Send,
@@ -130,6 +131,7 @@ impl Images {
             Ok(Some(blob)) => Ok(blob),
             Ok(None) => Err(ImportError::Empty),
             Err(error) => {
+                // Report a full disk as such, and not as a failed write.
                 self.check_space(CHECK_EVERY_BYTES).await?;
                 Err(ImportError::Storage(error))
             }
@@ -159,6 +161,7 @@ impl Images {
                 checked = length + CHECK_EVERY_BYTES;
             }
             while !chunk.is_empty() {
+                // A piece of the size of a whole batch is sent without a copy. Smaller pieces are collected in `batch`.
                 let mut piece = chunk.split_to(chunk.len().min(BATCH_BYTES - batch.len()));
                 if piece.len() < BATCH_BYTES {
                     batch.reserve(BATCH_BYTES - batch.len());
@@ -180,8 +183,8 @@ impl Images {
     }
 }
 
-/// Creates a copy of a file that shares its blocks, and opens it. Fails on other file systems than its own, and on those
-/// without reflinks.
+/// Creates a copy that shares the blocks of a file, and opens the copy. Fails if the two are on different file systems,
+/// or if the file system has no reflinks.
 fn reflink(file: &File, copy: &Temp) -> io::Result<File> {
     let copy = File::options()
         .read(true)
@@ -192,7 +195,7 @@ fn reflink(file: &File, copy: &Temp) -> io::Result<File> {
     Ok(copy)
 }
 
-/// Reads a file from its start, without a change of its position, which another process shares.
+/// Reads a file from its start. Does not move the file's position, because another process shares that position.
 fn batches_of(file: File) -> impl Stream<Item = io::Result<Bytes>> + Send {
     let file = Arc::new(file);
     futures::stream::try_unfold(0, move |start: u64| {
@@ -213,14 +216,15 @@ fn read_batch(file: &File, start: u64) -> io::Result<Option<(Bytes, u64)>> {
     Ok(Some((batch.into(), start + length as u64)))
 }
 
-/// Disk space that an import of `length` bytes so far still needs: for the next content, and for the hash tree, which
-/// is written after all content, with the hashes that it is made from.
+/// Returns the disk space that an import still needs after `length` bytes. It covers the content until the next check,
+/// the hash tree, and the temporary file with the hashes of the groups. The tree is written after all content.
 fn needed_bytes(length: u64, chunk_bytes: u64) -> u64 {
     CHECK_EVERY_BYTES.max(chunk_bytes)
         + length / GROUP_BYTES * (PAIR_BYTES + size_of::<Digest>()) as u64
 }
 
-/// The content, as a thread receives it.
+/// The content, as the writing or the hashing thread receives it. `None` marks its end. A channel that closes before
+/// that mark means that the import was cancelled or has failed.
 struct Batches(mpsc::Receiver<Option<Bytes>>);
 
 impl Batches {
@@ -263,7 +267,7 @@ fn write(store: &Store, batches: Batches) -> io::Result<Option<Temp>> {
         .transpose()
 }
 
-/// What describes the content.
+/// Result of hashing the content: its hash and length, the file with its hash tree, and its chunk index.
 struct Hashed {
     blob: Part,
     tree: Temp,
@@ -280,6 +284,7 @@ fn hash(store: &Store, batches: Batches, is_cut: bool) -> io::Result<Option<Hash
         if is_cut {
             indexer.push(&batch);
         }
+        // The only group of a small blob is the root of its tree, which BLAKE3 hashes differently.
         if start == 0 && batch.len() as u64 <= GROUP_BYTES {
             return leaves.write_all(&Subtree::whole(batch.len() as u64).digest(&batch));
         }

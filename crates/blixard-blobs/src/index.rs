@@ -12,8 +12,8 @@ use super::local::{Local, Lookup};
 use super::{BlobError, Images};
 use blixard_runtime::tasks::blocking;
 
-/// First bytes of a qcow2 file. Its compressed clusters follow each other at any byte offset, so such a file is cut by
-/// content.
+/// First bytes of a qcow2 file. Its compressed clusters follow each other at any byte offset, so such a file is cut
+/// into chunks at boundaries that depend on its content, and not at fixed offsets.
 const QCOW2_MAGIC: &[u8] = b"QFI\xfb";
 
 impl Images {
@@ -48,7 +48,8 @@ impl Images {
         }
     }
 
-    /// Finds content of a disk in the sealed blobs of kept images that have an index, and the disk's zeros.
+    /// Finds the chunks of a disk that need no transfer: its zeros, and chunks that also occur in other sealed disks of
+    /// this node. Only kept images with a chunk index are searched.
     pub(super) async fn find_local_chunks(
         &self,
         disk: Part,
@@ -102,8 +103,8 @@ impl Indexer {
     }
 }
 
-/// Frees the disk space of ranges of a file that contain only zeros. Does nothing if the file system does not support
-/// that.
+/// Frees the disk space of ranges of a file that contain only zeros. Each range is a start and a length. Does nothing
+/// if the file system cannot punch holes.
 pub(super) fn free(path: &Path, zeros: impl IntoIterator<Item = (u64, u64)>) -> io::Result<()> {
     let mut zeros = zeros.into_iter().peekable();
     if zeros.peek().is_none() {

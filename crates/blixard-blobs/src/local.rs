@@ -64,6 +64,7 @@ struct ChunkLocations {
 pub(super) struct Lookup {
     blob: Part,
     index: ChunkIndex,
+    /// For each chunk of the blob: the index in `files` and the offset at which it was first found, or `None`.
     locations: HashMap<Chunk, Option<(usize, u64)>>,
     files: Vec<PathBuf>,
 }
@@ -165,7 +166,8 @@ impl Local {
     }
 }
 
-/// Blocks that chunks cover completely, as byte ranges. Smaller parts are requested from the sources.
+/// Returns the byte ranges of the 4 KiB blocks that the found chunks cover completely. A block that they cover only in
+/// part is requested from the sources.
 fn blocks(found: &[Found], blob_bytes: u64) -> Vec<Range<u64>> {
     const BLOCK: u64 = BLOCK_BYTES as u64;
     let mut runs: Vec<Range<u64>> = Vec::new();
@@ -245,6 +247,7 @@ impl Reader<'_> {
             content[to..to + bytes].copy_from_slice(&chunk[from..from + bytes]);
         }
 
+        // The found chunks leave a gap in the range.
         if end != range.end {
             bad.push(range);
         }

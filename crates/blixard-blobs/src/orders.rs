@@ -26,8 +26,8 @@ use super::{BlobError, Direction, FetchError};
 
 /// Bytes between two progress reports. People could not follow more frequent ones.
 const PROGRESS_STEP_BYTES: u64 = 64 << 10;
-/// Number of consecutive assignments that were reassigned without having delivered anything, after which a source
-/// pauses.
+/// A source pauses once this many of its assignments in a row have delivered nothing, and the last one was reassigned
+/// to another source.
 const SILENT_MAX: u32 = 3;
 
 /// End of an assignment that has not failed.
@@ -72,7 +72,7 @@ impl SharedFetch {
         received.report();
 
         let peer_scores = &self.images.inner.peer_scores;
-        // If a rate limit held the assignment back, the source was not asked at all.
+        // An assignment counts as silent only if the source was asked. A rate limit may have held it back.
         let silent = source.record_delivery(received.is_asked && received.bytes == 0);
         let failure = match result {
             Ok(Ending::Completed) => {
@@ -120,6 +120,7 @@ impl SharedFetch {
             _ => return Ok(()),
         };
         let groups = touched_groups(&assignment.ranges, assignment.blob_bytes);
+        // The local blocks that share a group with the requested ranges.
         let beside = local.within(&groups);
         if beside.ranges.is_empty() {
             return Ok(());
@@ -237,8 +238,8 @@ async fn open_content(
     Ok(Some((content, blob_bytes)))
 }
 
-/// Failure when a blob has another length on a source than in the manifest. The blob's last chunk proves which of them
-/// is wrong.
+/// Returns the failure for a source that reports another length of the blob than the manifest does. Requests the blob's
+/// last chunk, whose proof shows the true length, to decide whether the source or the manifest is wrong.
 async fn length_failure(
     source: &Source,
     slice: &Assignment,
@@ -292,14 +293,16 @@ struct AssignmentProgress<'a> {
     fetch: &'a SharedFetch,
     number: u64,
     why: Urgency,
+    /// True once the rate limit has admitted a request of this assignment to the source.
     is_asked: bool,
     write_queue: &'a WriteQueue,
-    /// Content that was read and may not be in the store yet. Each entry has a mark of the write queue, and the number
-    /// of bytes of the assignment that were read by then.
+    /// Content that was read and may not be in the store yet. Each entry has a mark, which is a position in the write
+    /// queue's count of bytes, and the number of bytes of the assignment that were read by then.
     unstored: VecDeque<(u64, u64)>,
     read_bytes: u64,
     /// Bytes of the assignment that are in the store.
     bytes: u64,
+    /// Part of `bytes` that the plan, the metrics and the progress of the fetch already count.
     reported_bytes: u64,
     /// Source of the content. `moved_bytes` of it are already in the source's counter.
     from: EndpointId,
@@ -319,6 +322,7 @@ impl AssignmentProgress<'_> {
         if self.why == Urgency::Waited {
             self.write_queue.write_up_to(mark);
         }
+        // Backpressure: read no further while more than `WAITING_BYTES_MAX` wait for the disk.
         let stored = self
             .write_queue
             .wait_for(mark.saturating_sub(WAITING_BYTES_MAX))
@@ -346,6 +350,7 @@ impl AssignmentProgress<'_> {
         }
     }
 
+    /// Records that this many bytes of the assignment are in the store. Reports them in steps.
     fn reached(&mut self, bytes: u64) {
         self.bytes = self.bytes.max(bytes);
         if self.bytes - self.reported_bytes >= PROGRESS_STEP_BYTES {

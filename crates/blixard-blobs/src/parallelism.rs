@@ -4,16 +4,19 @@ use std::time::Duration;
 
 use super::plan::WORKERS_PER_SOURCE;
 
-/// Bytes that one stream keeps in flight. Its window is a little larger, and cannot be raised: QUIC closes a connection
-/// whose stream has buffered too many packets.
+/// Bytes that one stream keeps in flight. Its flow-control window is a little larger, and cannot be raised: QUIC closes
+/// a connection whose stream has buffered too many packets.
 const STREAM_BYTES: u128 = 1 << 20;
-/// Round trips of data that the streams of a source can have in flight. A stream that loses a packet waits for two.
+/// The streams of a source together can have the data of this many round trips in flight. That leaves room for loss: a
+/// stream that loses a packet waits for two round trips.
 const ROUND_TRIPS: u128 = 5;
-/// Lowest rate to prepare for, in bytes per second. The first requests are small, and two would not fill a long path.
+/// Lowest rate to prepare for, in bytes per second. The first requests are small, and two such requests would not fill
+/// a path with a long round trip.
 const RATE_MIN: u64 = 12 << 20;
 /// Maximum concurrent requests on one connection. Their windows fill the sender's buffer.
 const WORKERS_MAX: usize = 8;
-/// Bytes per second from which the thread that encrypts a connection may be the limit.
+/// Bytes per second at which the thread that encrypts a connection may become the bottleneck. Each multiple of this
+/// rate adds a connection.
 const CONNECTION_RATE: u64 = 128 << 20;
 /// Maximum connections to one source. One thread receives the packets of all of them.
 const CONNECTIONS_MAX: usize = 4;

@@ -21,6 +21,7 @@ impl Images {
         let failed =
             |error: io::Error| BlobError::Storage(format!("read blob {}: {error}", hash.short()));
         let store = self.inner.store.clone();
+        // Drop the blob from the page cache, so that the check reads the disk.
         blocking(move || store.forget_read(hash))
             .await
             .map_err(failed)?;
@@ -82,8 +83,8 @@ impl Images {
     }
 }
 
-/// Returns true if the content on the disk is wrong. Other errors come from this process, which may have no file
-/// descriptor left.
+/// Returns true if the error means that the content on the disk is wrong or missing. Other errors say nothing about the
+/// content: this process may have run out of file descriptors, for example.
 pub(super) fn is_damage(error: &io::Error) -> bool {
     let kinds = [
         io::ErrorKind::InvalidData,

@@ -29,7 +29,7 @@ impl Images {
         }
     }
 
-    /// Seals a complete blob: flushes its content to disk before its file is marked.
+    /// Seals a complete blob: flushes its content to disk, and then makes its file read-only, which marks it as sealed.
     pub(super) async fn seal(&self, hash: BlobHash) -> Result<(), BlobError> {
         let store = self.inner.store.clone();
         let sealed = blocking(move || store.seal(hash))

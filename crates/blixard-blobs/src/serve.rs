@@ -32,7 +32,8 @@ const EDGES_MAX: usize = 100_000;
 /// Code that resets a stream when the disk does not have the requested content.
 const FAILED: VarInt = VarInt::from_u32(3);
 
-/// Maximum concurrent streams of a client that may read only some blobs: the workers of one fetch, and its questions.
+/// Maximum concurrent streams of a client that may read only some blobs: enough for the workers of one fetch, and for
+/// its queries of the present ranges.
 const PUBLISHED_STREAMS_MAX: u32 = 16;
 /// Maximum length of a request: several times what the ranges of the longest assignment take. A request with very many
 /// ranges would take long to read.
@@ -180,7 +181,8 @@ impl Server {
         let mut length = Some(Bytes::copy_from_slice(&held.bytes.to_le_bytes()));
         loop {
             let step = reading.next(STEP_BYTES).await;
-            // Send the length only together with content: it would take a packet of its own.
+            // The response begins with the blob's length. Send the length only once the first content is ready, because
+            // it would otherwise take a packet of its own.
             if let Some(length) = length.take_if(|_| step.is_ok()) {
                 self.send(send, length).await?;
             }

@@ -93,7 +93,7 @@ pub(super) struct PendingFetches(Arc<Mutex<BTreeMap<u64, Fetch>>>);
 #[derive(Debug)]
 struct Fetch {
     progress: watch::Receiver<Progress>,
-    /// True if space is reserved for the fetch.
+    /// True once the fetch has passed the check against `cache.max`. Only such fetches count in `pending_bytes`.
     is_reserved: bool,
 }
 
@@ -230,7 +230,8 @@ impl Images {
             .unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
-    /// Checks that images may take `needed_bytes` more, besides what the fetches under way need.
+    /// Checks that `cache.max` allows images to take `needed_bytes` more, besides what the fetches under way need.
+    /// `check_space` checks the free space of the disk instead.
     pub(super) async fn check_room(&self, needed_bytes: u64) -> Result<(), NoRoom> {
         let pending_bytes = self.inner.pending.bytes(|_| true);
         self.usage()

@@ -1,8 +1,9 @@
 //! Decides which request may go next under the limits of a node and of its peers. Plain data: the time is an argument.
 //!
 //! Each peer has a queue, in which its requests wait in order. Each stream has one request at a time, so the streams of
-//! a peer share its queue evenly. Of the queues that may go, the one that was served least goes first. A queue that
-//! begins to wait counts as served as much as the others, so that it cannot make up for its pause.
+//! a peer share its queue evenly. Of the queues that their limits allow to go, the queue that was served the fewest
+//! bytes goes first. When an empty queue gets a request, its count of bytes is raised to that of the others. So an idle
+//! peer cannot save up a share and then starve the others.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Instant;
@@ -11,13 +12,14 @@ use blixard_core::EndpointId;
 
 use super::token_bucket::TokenBucket;
 
-/// Waiting requests of one direction, each with a ticket.
+/// Waiting requests of one direction. Each carries a `T`, with which the caller wakes the request when it is admitted.
 #[derive(Debug)]
 pub(super) struct FairQueue<T> {
     total: Option<TokenBucket>,
     /// One queue for each peer that was ever served or limited. Peers are members, of which there are few.
     queue: BTreeMap<EndpointId, PeerQueue<T>>,
-    /// Bytes that the last queue had been served when its turn came. A queue that begins to wait starts from here.
+    /// Highest `served` count that any queue had when its turn came. An empty queue that gets a request starts from at
+    /// least this count.
     served: u64,
 }
 
@@ -92,7 +94,7 @@ impl<T> FairQueue<T> {
         peer_queue.waiting.push_back((bytes, waiter));
     }
 
-    /// Admits the next request, if one may go. Returns its peer, length in bytes and ticket.
+    /// Admits the next request, if the limits allow one. Returns its peer, its length in bytes and its waiter.
     pub(super) fn admit_next(&mut self, now: Instant) -> Option<(EndpointId, u64, T)> {
         if let Some(total) = &mut self.total {
             total.fill(now);

@@ -21,12 +21,13 @@ use fair_queue::FairQueue;
 
 use blixard_runtime::metrics::PeerBytes;
 
-/// Requests per second under a limit: each is as long as the limit allows in this part of a second. That is so short
-/// that requests under way hardly matter when the limit changes, and so long that round trips hardly matter either.
+/// Requests per second under a limit: a request asks for the bytes that the limit allows in this fraction of a second.
+/// That is short enough that requests under way hardly matter when the limit changes, and long enough that round trips
+/// hardly matter either.
 const REQUESTS_PER_S: u64 = 16;
 /// Length of the shortest request: four groups of 16 KiB, the unit of verification.
 const REQUEST_BYTES_MIN: u64 = 64 << 10;
-/// Requests end where a verified group does.
+/// The length of a request is rounded down to a multiple of this: whole groups, the unit of verification.
 const REQUEST_STEP_BYTES: u64 = 16 << 10;
 
 /// Direction in which content is sent.

@@ -1,5 +1,5 @@
-//! Priorities of the plan: content that a reader waits for comes before everything else, and content that a reader is
-//! expected to need soon comes before the rest.
+//! Priorities of the plan. Content that a reader waits for comes first, then content that a reader is expected to need
+//! soon. All other content is *the rest*.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -24,10 +24,11 @@ const PAUSE_MS: u64 = 5_000;
 /// Maximum total time for which the rest is paused, in milliseconds. Otherwise a guest that reads a little at a time
 /// forever would keep the image from becoming complete. A boot takes less.
 const PAUSE_MS_MAX: u64 = 60_000;
-/// Maximum time that counts as a pause between two checks, in milliseconds. Workers check more often. Without
-/// workers, nothing is paused.
+/// Most time that one call of `pauses_rest` adds to the total pause, in milliseconds. Workers call it more often. A
+/// longer gap means that no worker asked, so nothing was held back.
 const CHECK_MS_MAX: u64 = 1_000;
-/// Number of assignments at which a better source counts as busy, so that one of a lower tier is asked as well.
+/// Number of assignments at which a source of a better tier counts as busy. A source of a worse tier is then asked as
+/// well.
 const BETTER_ASSIGNMENTS_MAX: u32 = 4;
 
 /// Range of a blob that is fetched before others.
@@ -211,7 +212,8 @@ impl Plan {
         })
     }
 
-    /// Adds what a source has of a range, and what is not requested yet.
+    /// Adds to `gathered` the content of a range that the source has and that is not requested yet, as far as it fits
+    /// into the request.
     fn gather(
         &self,
         id: EndpointId,
@@ -225,7 +227,8 @@ impl Plan {
         for index in &priority_range.pieces {
             let piece = &self.pieces[*index];
             let is_taken = gathered.pieces.contains(index);
-            // Content that was reassigned to this source is for no other one, even a nearer one.
+            // This source may take a piece that was reassigned to it, even if a nearer source has the piece. Any other
+            // piece is left to the source to which it was reassigned, or to a source of a better tier.
             let is_own = piece.state
                 == State::Waiting {
                     reserved_for: Some(id),
@@ -253,8 +256,8 @@ impl Plan {
         }
     }
 
-    /// Returns true if a source of a better tier has a piece and is not busy. For a doubtful source, a busy one counts
-    /// too.
+    /// Returns true if the piece is left to a source of a better tier, which has the piece and is not busy. If `source`
+    /// is doubtful, the piece is left even to a busy source.
     fn is_reserved_for_better(&self, source: &Source, index: usize) -> bool {
         self.sources.values().any(|other| {
             other.tier < source.tier

@@ -1,7 +1,7 @@
 //! Decides which piece is fetched from which source. Plain data: the time is an argument, and nothing waits.
 //!
-//! Each source has a few workers that ask the plan what to fetch next. Sources that fetch the image themselves are
-//! *peers*. The plan follows these rules:
+//! Each source has a few workers that ask the plan what to fetch next. Sources that are still fetching the image
+//! themselves are *peers*. Sources that have the complete image are *whole*. The plan follows these rules:
 //!
 //! - The rarest piece first, and a random one among equals: receivers then have different pieces to exchange.
 //! - Peers share what a complete source has, and near peers what a far source has: each takes its own part first. The
@@ -41,8 +41,8 @@ pub(super) const WORKERS_PER_SOURCE: usize = 2;
 /// Target duration of a request in milliseconds: long compared with its round trip, and short enough that a source that
 /// fails costs little.
 const REQUEST_MS: u64 = 250;
-/// Time that near sources may need for all missing content, in milliseconds. If they would need longer, far sources are
-/// asked for the same content, because a reader may be waiting for it.
+/// Longest time in which the near sources must be able to deliver all missing content, in milliseconds. If they would
+/// need longer, far sources are also asked for content that near ones have, because a reader may be waiting for it.
 const NEAR_MS_MAX: u64 = 30_000;
 /// Minimum advantage for reassigning an assignment, in milliseconds: the slower source must need this much longer than
 /// twice the time of the faster one. Moving an assignment discards the data that is on its way.
@@ -85,7 +85,8 @@ struct Assigned {
     reassigned_to: Option<EndpointId>,
 }
 
-/// Rank of a piece: its kind, the number of sources that have it, and a tie-breaker. The lowest rank is fetched first.
+/// Rank of a piece: its kind (see `choose`), the number of sources that have it, and a tie-breaker. The lowest rank is
+/// fetched first.
 type Rank = (u8, u32, u64);
 
 /// Pieces of one fetch, and its sources.
@@ -93,6 +94,7 @@ type Rank = (u8, u32, u64);
 pub(super) struct Plan {
     me: EndpointId,
     seed: u64,
+    /// Hash and length of each blob. Pieces and assignments refer to a blob by its index here.
     blobs: Vec<(BlobHash, u64)>,
     pieces: Vec<Piece>,
     sources: BTreeMap<EndpointId, Source>,
@@ -213,9 +215,9 @@ impl Plan {
         true
     }
 
-    /// Returns true if a source has enough unrequested pieces to be busy for `ms` milliseconds, so that it need not be
-    /// asked for more until then. Returns false while a reader waits, because the source may have received that content
-    /// meanwhile.
+    /// Returns true if a source has enough unrequested pieces to be busy for `ms` milliseconds, so that its ranges need
+    /// not be queried until then. Returns false while a reader waits, because the source may have received the awaited
+    /// content meanwhile.
     pub(super) fn has_plenty(&self, source: EndpointId, ms: u64) -> bool {
         if self.has_waiting_reader() {
             return false;
@@ -263,6 +265,7 @@ impl Plan {
             .is_some_and(|source| source.has.iter().any(|has| *has != Coverage::Nothing))
     }
 
+    /// Recomputes how much of a piece a source has, and the piece's count of sources.
     fn update_source(&mut self, source: EndpointId, index: usize) {
         let Some(source) = self.sources.get_mut(&source) else {
             return;
@@ -391,6 +394,8 @@ impl Plan {
             if preferred.iter().any(|better| better.can_deliver(index)) {
                 return None;
             }
+            // Kind 0: no peer shares this source, or the piece is in this node's part. Kind 1: the piece is in the part
+            // of a peer, and no sharing peer has it yet. Kind 2: a sharing peer already has the piece.
             let kind = if sharing.is_empty() {
                 0
             } else if sharing
@@ -416,6 +421,7 @@ impl Plan {
         let ranked = (0..self.pieces.len()).filter_map(|index| Some((rank(index)?, index)));
         let (best, first) = ranked.min()?;
 
+        // Fill the request with later pieces of the same kind and rarity.
         let room = source.rate().saturating_mul(REQUEST_MS) / 1000;
         let mut left = room
             .min(PIECE_BYTES_MAX)
@@ -434,7 +440,8 @@ impl Plan {
         Some(chosen)
     }
 
-    /// Largest part that this source has of any piece that no source has completely.
+    /// Among the pieces that no source has completely, returns the piece of which this source has the most, and the
+    /// ranges that it has of that piece.
     fn choose_part(&self, source: &Source) -> Option<(usize, ChunkRanges)> {
         let parts = self.pieces.iter().enumerate().filter_map(|(index, piece)| {
             if !piece.is_free() || piece.sources > 0 || source.has[index] != Coverage::Part {
@@ -486,8 +493,10 @@ impl Plan {
         rates.is_empty() || bytes >= self.missing_bytes()
     }
 
-    /// Returns true if a source is to be asked only for what no other source has. That is the case if the peers that
-    /// share it deliver more than half as much as it does or, if they are nearer, enough.
+    /// Returns true if a source is held in reserve: it is then asked only for pieces of this node's part that no
+    /// sharing peer has. If a sharing peer is of a better tier than the source, that is the case while any sharing peer
+    /// is busy and the near sources are fast enough. Otherwise the busy peers must deliver more than half as fast as
+    /// the source.
     fn is_reserve(&self, source: &Source, sharing: &[(&EndpointId, &Source)]) -> bool {
         let is_farther = sharing.iter().any(|(_, peer)| peer.tier < source.tier);
         let mut busy = sharing.iter().filter(|(_, peer)| peer.assignments > 0);
@@ -500,9 +509,12 @@ impl Plan {
             > source.rate()
     }
 
-    /// Peers with which this node shares a source: each takes a part of it, and gets the rest from the others. A far
-    /// source is shared by the near peers or, if there are none, like a near one. A near source is shared by all peers
-    /// if it has the complete image. What near peers have, each node takes as it needs it.
+    /// Returns the peers with which this node shares a source: each node fetches its own part of the image from the
+    /// source, and the other parts from the other nodes.
+    ///
+    /// A far or doubtful source is shared with the near peers. If there are no near peers, it is treated like a near
+    /// source. A near source that is whole is shared with all peers that are not doubtful. A near source that is itself
+    /// a peer is not shared.
     fn sharing(&self, source: &Source) -> Vec<(&EndpointId, &Source)> {
         let peers = self
             .sources
@@ -522,7 +534,8 @@ impl Plan {
         }
     }
 
-    /// Returns true if this node is the first to take a piece from a source, of all those that share the source.
+    /// Returns true if a piece is in this node's part of a shared source. Uses rendezvous hashing: the node with the
+    /// highest hash of its own key and the piece's key owns the piece, so the nodes agree without messages.
     fn is_mine(&self, key: u64, sharing: &[(&EndpointId, &Source)]) -> bool {
         let draw = |id: &EndpointId| {
             let head = u64::from_le_bytes(id.0[..8].try_into().expect("8 of 32 bytes are 8"));
@@ -544,6 +557,7 @@ impl Plan {
         if source.tier == Tier::Doubtful || (must_be_waited && !self.has_waiting_reader()) {
             return None;
         }
+        // The assignments of a source share its rate, and this source would have one more.
         let own_rate = source
             .speed
             .rate()
@@ -566,6 +580,7 @@ impl Plan {
             let holder = self.sources.get(&assigned.source)?;
             let rate = match holder.speed.rate() {
                 Some(rate @ 1..) => rate / u64::from(holder.assignments.max(1)),
+                // A source without a measured speed counts as stalled after `SILENCE_MS`.
                 _ if now_ms.saturating_sub(assigned.since_ms) >= SILENCE_MS => 0,
                 _ => return None,
             };

@@ -16,8 +16,8 @@ pub(super) const PIECE_BYTES_MIN: u64 = 256 << 10;
 /// Length of the longest piece, even for the largest image. A source that fails or becomes slow holds up no more than
 /// this.
 pub(super) const PIECE_BYTES_MAX: u64 = 16 << 20;
-/// Maximum number of pieces of the shortest length. Longer blobs are cut into longer pieces, because the plan looks
-/// through all pieces for each request.
+/// Number of pieces at which a blob is cut into longer pieces instead of more pieces, because the plan looks through
+/// all pieces for each request.
 const PIECES: u64 = 1024;
 
 /// Blob of an image, and the content of it that is present.
@@ -190,6 +190,9 @@ impl Piece {
             let [first, end] = gap else {
                 return Coverage::Part;
             };
+            // The edges alternate between the start and the end of a range. So an odd number of edges up to `first`
+            // means that the gap begins inside a range. If the next edge is not before `end`, the gap lies wholly
+            // inside or wholly outside the ranges.
             let before = edges.partition_point(|edge| edge <= first);
             let next_is_behind = edges.get(before).is_none_or(|next| next >= end);
             match (before % 2 == 1, next_is_behind) {

@@ -173,6 +173,7 @@ impl Swarm {
     fn return_assignment(&mut self, flow: Flow) {
         let came = flow.assignment.bytes() - flow.left;
         let mut kept = ChunkRanges::empty();
+        // The whole groups that have arrived, counted in chunks of 1 KiB.
         let mut rest = came / (16 << 10) * 16;
         for pair in flow.assignment.ranges.boundaries().chunks(2) {
             let first = pair[0].0;

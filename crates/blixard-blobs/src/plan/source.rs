@@ -32,7 +32,7 @@ pub(super) struct Speed {
 }
 
 impl Speed {
-    /// Counts the time until now, in which the source was busy or not.
+    /// Advances the measurement to `now_ms`. The time since the last call counts only if the source was busy.
     pub(super) fn until(&mut self, now_ms: u64, is_busy: bool) {
         if is_busy {
             self.busy_ms += now_ms.saturating_sub(self.seen_ms);

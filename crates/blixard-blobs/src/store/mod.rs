@@ -6,9 +6,9 @@
 //! `names.json` beside `data/` says what keeps which blobs; all others are removed. `temp/` holds files that are being
 //! imported or removed, and is emptied at each start.
 //!
-//! States of a blob: *missing*, *partial*, *whole*. The files stay consistent if the process dies at any moment: a name
-//! is written before the blob that it keeps, verified ranges are recorded after the content, and files to be removed
-//! are first moved away.
+//! States of a blob: *missing*, *partial*, *whole*. The files stay consistent if the process dies at any moment: an
+//! entry of `names.json` is written before the blob that it keeps, verified ranges are recorded after the content, and
+//! files to be removed are first moved to `temp/`.
 
 mod ranges;
 mod reading;
@@ -55,7 +55,7 @@ const FILE_KIND: FileKind = FileKind {
     next_step: "move the folder images/ away: this node then fetches again what other nodes hold; an image that no other node holds has to \
            be imported again, from its file or from images/data",
 };
-/// List of what keeps which blobs.
+/// Content of `names.json`: the images and the names that keep blobs from being removed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Names {
@@ -73,7 +73,7 @@ struct Parts {
 }
 
 impl Names {
-    /// Blobs that are kept, also without the `dropped` image.
+    /// Returns the blobs that are kept. The `dropped` image does not count as keeping its blobs.
     fn blobs_without(&self, dropped: Option<ImageId>) -> BTreeSet<BlobHash> {
         let images = self
             .images
@@ -129,7 +129,7 @@ struct BlobTable {
 #[derive(Debug, Default)]
 struct Locks {
     collecting: Mutex<()>,
-    /// One lock for each blob that was proven.
+    /// One lock for each blob, held while `Store::prove` checks its doubtful ranges.
     proving: Mutex<BTreeMap<BlobHash, Arc<Mutex<()>>>>,
 }
 
@@ -395,7 +395,7 @@ impl Store {
         self.collect_without(None);
     }
 
-    /// Removes all blobs that are unused without the `dropped` image, like [`Self::collect`].
+    /// Removes all unused blobs, like [`Self::collect`], as if the `dropped` image were no longer kept.
     fn collect_without(&self, dropped: Option<ImageId>) {
         let _lock = lock(&self.0.locks.collecting);
         let mut gone = Vec::new();
@@ -485,7 +485,8 @@ impl Store {
             Entry::Vacant(free) => drop(free.insert(Arc::new(watch::Sender::new(whole)))),
         }
         drop(table);
-        // Needed even if another thread has just put the blob there.
+        // Flush the folder even if the blob was already there: another thread may have just moved it there, and not
+        // have flushed yet.
         File::open(&self.0.data)?.sync_all()?;
         Ok(guard)
     }
@@ -515,6 +516,7 @@ impl Store {
 
         let proven =
             Reading::new(self, Part { hash, bytes }, doubtful, false).proven(self)? | ranges;
+        // Write the new `.ranges` file, with the current boot id, under a temporary name. It is moved into place below.
         let mark = self.temp();
         Verified {
             bytes,

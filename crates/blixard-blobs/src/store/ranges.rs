@@ -2,8 +2,8 @@
 //!
 //! The file begins with the id of the host's boot in which it was made, the blob's length, and eight zero bytes. Ranges
 //! of chunks follow, each as two little-endian numbers of 64 bits. One range is added after each write of content, so
-//! the file is never ahead of the content. The exception is a crash of the host itself, which the boot id reveals. No
-//! range spans two pages of the disk, of which only one might be written.
+//! the file is never ahead of the content. The exception is a crash of the host itself, which the boot id reveals. The
+//! zero bytes align the ranges, so that no range spans two pages of the disk: a crash might write only one of the two.
 
 use std::fs::{self, File};
 use std::io;
@@ -54,7 +54,8 @@ pub(super) fn boot_id() -> [u8; ID_BYTES] {
     })
 }
 
-/// Removes a range that was not written completely. Otherwise the next one would be read as its end.
+/// Cuts off a last range that was not written completely. Otherwise the beginning of the next range would be read as
+/// the end of the torn one.
 pub(super) fn truncate_incomplete(file: &File) -> io::Result<()> {
     let bytes = file.metadata()?.len();
     match bytes % RANGE_BYTES as u64 {

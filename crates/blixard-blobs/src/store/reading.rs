@@ -16,12 +16,12 @@ use crate::rehash::is_damage;
 use crate::tree::{Digest, GROUP_BYTES, GROUP_CHUNKS_LOG, PAIR_BYTES, Subtree};
 use blixard_runtime::tasks::blocking;
 
-/// Bytes of a blob's tree that are read at once. The hashes that are needed next mostly follow in it.
+/// Bytes of a blob's tree file that are read at once. The hashes that are needed next are mostly in the same window.
 const WINDOW_BYTES: u64 = 4096;
 
-/// Reader for ranges of a blob, in order, group by group. With *proof*, it returns what a receiver that knows the hash
-/// can verify: the hashes on the path in the format of bao-tree, and only the requested part of each group. Without, it
-/// returns only content, in whole groups.
+/// Reader for ranges of a blob, in order, group by group. With `has_proof`, it returns what a receiver that knows the
+/// hash can verify: the hashes on the path in the format of bao-tree, and only the requested part of each group.
+/// Without `has_proof`, it returns only content, in whole groups.
 #[derive(Debug)]
 pub(crate) struct Reading {
     paths: [PathBuf; 2],
@@ -188,6 +188,7 @@ impl Reading {
             step.content_bytes += at.bytes();
             return Ok(());
         }
+        // Only a part of the group is wanted. bao-tree computes the hashes inside the group that prove this part.
         let group = Bytes::copy_from_slice(&step.bytes[start..]);
         step.bytes.truncate(start);
         // For bao-tree, a range up to the end of a group must have no end, and a range from its beginning must have no

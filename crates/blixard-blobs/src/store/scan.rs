@@ -53,8 +53,8 @@ pub(super) fn scan(data: &Path) -> io::Result<Blobs> {
 fn held_in(content: &Path, ranges: &Path, boot: [u8; 16]) -> io::Result<Option<Held>> {
     let meta = fs::metadata(content)?;
     if is_sealed(&meta, meta.len()) || !ranges.exists() {
-        // A blob is complete if it is sealed, or has no file with ranges. Sealing removes that file last, so it may be
-        // left over.
+        // A blob is complete if it is sealed, or has no `.ranges` file. Sealing removes that file last, so a crash may
+        // have left it beside a sealed blob.
         remove(ranges)?;
         return Ok((meta.len() > 0).then(|| Held::whole(meta.len())));
     }
@@ -62,7 +62,8 @@ fn held_in(content: &Path, ranges: &Path, boot: [u8; 16]) -> io::Result<Option<H
         return Ok(None);
     };
 
-    // The host may have crashed before ranges of an earlier boot reached the disk.
+    // Ranges that were recorded in an earlier boot are doubtful: the host may have crashed before their content reached
+    // the disk.
     let (ranges, doubtful) = if written_in == boot {
         (ranges, ChunkRanges::empty())
     } else {
