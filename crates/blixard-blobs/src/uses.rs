@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 
 use blixard_runtime::kept::{FileKind, KeptFile};
 
-/// Description of the file. Every image of the largest catalog, twice, takes less than 2 MiB.
+/// Description of the file. Even if every image of the largest catalog is both pinned and used, the file takes less
+/// than 2 MiB.
 const FILE_KIND: FileKind = FileKind {
     what: "the uses of images",
     bytes_max: 4 << 20,

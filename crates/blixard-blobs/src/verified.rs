@@ -24,7 +24,7 @@ use blixard_transport::{RecvStream, SendStream};
 
 /// Unit of verification in bytes. A stream may begin at any multiple of it.
 pub const PIECE_BYTES: u64 = 16 << 10;
-/// Bytes read at once, and the steps in which they are counted.
+/// Bytes that `Images::send` reads from the store at once. It calls `count` after each such step.
 const STEP_BYTES: usize = 64 << 10;
 /// Time limit for a reader to accept a piece. A link with 0.5 KiB/s is fast enough.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);

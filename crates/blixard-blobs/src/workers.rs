@@ -27,8 +27,8 @@ use super::{BlobError, FetchError, Images, NoSpace, Progress};
 const DEMAND_WORKERS_PER_SOURCE: usize = 2;
 /// Time without data after which a source counts as failed. Longer than it takes to replace a lost network path.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time that a source without any of the missing content has to get some, while no other source is at work. Includes
-/// the time until its first report of what it has.
+/// Time after which a source counts as failed if it has none of the missing content, and no other source is at work.
+/// Includes the time until the source first reports its ranges.
 const STARVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest time that an idle worker waits before it asks the plan again. Speeds change even when no change is reported.
 const RECHECK_EVERY: Duration = Duration::from_millis(500);
@@ -70,7 +70,7 @@ impl From<BlobError> for Failure {
     }
 }
 
-/// Failure of each source that has delivered nothing since; `None` for the others.
+/// For each source: its last failure, or `None` if it has not failed or has delivered content since.
 type Failed = BTreeMap<EndpointId, Option<SourceFailure>>;
 
 /// One fetch, shared by the workers of all sources.
@@ -83,7 +83,8 @@ pub(super) struct SharedFetch {
     plan: Mutex<Plan>,
     /// Notifies when the plan may have new work for the workers.
     pub(super) changed: watch::Sender<()>,
-    /// Signals that reassign an assignment, by the assignment's number.
+    /// For each assignment, by its number: the signal that tells its worker to give it up, so that the plan can
+    /// reassign it.
     reassigned: Mutex<BTreeMap<u64, Arc<Notify>>>,
     failed: watch::Sender<Failed>,
     pub(super) progress: watch::Sender<Progress>,
@@ -334,6 +335,7 @@ impl SharedFetch {
             source.fail();
             self.plan().fail(source.holder.endpoint);
             self.changed.send_replace(());
+            // Keep the first failure, unless a later one is local or shows that the source sends wrong content.
             let is_more_important = match &failure {
                 Failure::Local(_) => true,
                 Failure::Source(failure) => failure.fault == SourceFault::WrongContent,
@@ -519,6 +521,7 @@ fn panicked(error: &JoinError) -> Failure {
 /// Counts a source in `Progress::sources` once it has something, until its connection ends.
 struct SourceCounter<'a> {
     progress: &'a watch::Sender<Progress>,
+    /// True once the source is included in the count.
     counts: bool,
 }
 

@@ -19,8 +19,8 @@ use super::store::{Store, Writer};
 
 /// Longest time that verified content waits before it is written to the store.
 const WAIT_MAX: Duration = Duration::from_millis(30);
-/// Batch size that is written at once. Many times the length of a single item, and no more than may be lost with the
-/// process.
+/// Batch size that is written without further delay. It is many times the length of a single item, yet little to fetch
+/// again if the process is killed.
 const STEP_BYTES: u64 = 256 << 10;
 /// Maximum content that waits while the disk is slower than the sources. Above it, no more is read from the sources.
 pub(super) const WAITING_BYTES_MAX: u64 = 4 << 20;
@@ -81,6 +81,7 @@ impl WriteQueue {
         waiting.items.push(item);
         let mark = waiting.queued_bytes;
         drop(waiting);
+        // Wake the writing task when it has to start its timer, or when a batch may have become large enough.
         if was_empty || before / STEP_BYTES != mark / STEP_BYTES {
             self.0.changed.notify_one();
         }

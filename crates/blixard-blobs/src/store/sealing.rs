@@ -1,5 +1,5 @@
 //! Complete blobs on the disk: sealing them, reading them from the disk instead of the page cache, and marking damaged
-//! ones.
+//! ones. To seal a blob is to flush its files and make its content read-only, which marks it as complete and durable.
 
 use std::collections::btree_map::Entry;
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -78,7 +78,7 @@ impl Store {
         let content = self.data_path(blob.hash);
         let mut table = self.table();
         self.check_open()?;
-        // Unseal the file before the ranges are written, because they mean nothing beside a sealed file.
+        // Unseal the content before the file of ranges is put in place: that file is ignored beside sealed content.
         match fs::set_permissions(&content, Permissions::from_mode(UNSEALED_MODE)) {
             Ok(()) => {
                 let file = OpenOptions::new().write(true).open(&content)?;
@@ -117,7 +117,8 @@ impl Store {
     }
 }
 
-/// Returns true if a file is sealed and has this length. The mode is the mark: it reaches the disk after the content.
+/// Returns true if a file is sealed and has this length. A read-only mode marks a sealed file. That mode is set only
+/// after the content is flushed.
 pub(crate) fn is_sealed(meta: &fs::Metadata, bytes: u64) -> bool {
     meta.permissions().mode() & 0o222 == 0 && meta.len() == bytes
 }

@@ -14,7 +14,7 @@ static LAST: AtomicU64 = AtomicU64::new(0);
 pub(crate) struct Temp(PathBuf);
 
 impl Temp {
-    /// Creates a path in a folder that no other caller gets.
+    /// Returns a new path in `folder`. No other caller gets the same path.
     pub(super) fn new(folder: &Path) -> Self {
         Self(folder.join(LAST.fetch_add(1, Ordering::Relaxed).to_string()))
     }

@@ -97,12 +97,13 @@ impl Store {
 
         let ranges = self.ranges_path(blob.hash);
         if known.bytes != blob.bytes || !ranges.exists() {
-            // The map and this function have one reference each. Any other belongs to a writer, which would continue
-            // writing.
+            // The table and this function have one reference each to `held`. Any other reference belongs to a writer,
+            // which would continue to write with the old length.
             if Arc::strong_count(&held) > 2 {
                 return Err(io::Error::other("it is being fetched with another length"));
             }
-            // If the lengths differ, one of them is wrong. Discard the partial content, and start again.
+            // Either the file of ranges is missing, or the two lengths differ and one of them is wrong. Discard any
+            // partial content, and start again.
             gone.extend(self.move_to_temp(blob.hash)?);
             let nothing = Verified {
                 bytes: blob.bytes,
@@ -173,7 +174,8 @@ impl Files {
         let written_ranges = union(&written_ranges);
         (&self.ranges).write_all(&encode(&written_ranges))?;
         self.held.send_modify(|held| held.ranges |= written_ranges);
-        // This comes last because a busy disk takes its time, and a guest may wait for this content.
+        // The write-out comes last because it can block on a busy disk, and a guest may be waiting for the ranges that
+        // were just announced.
         if self.lingering_bytes >= WRITE_OUT_BYTES {
             begin_write_out(&self.content);
             self.lingering_bytes = 0;
