@@ -1,7 +1,7 @@
 //! Gives snapshots and backups to running guests as read-only disks, and waits until the guest can read them.
 //!
-//! [`AttachmentEntry`] is an attachment as a file or the provider describes it. Its point is fixed, so it means the
-//! same on each day.
+//! [`AttachmentEntry`] is an attachment as a file or the provider for OpenTofu describes it. It names one specific
+//! snapshot or backup (its point), so its meaning does not change when newer ones are made.
 
 use std::fmt;
 use std::time::{Duration, Instant};
@@ -21,7 +21,7 @@ use crate::text::clean;
 /// Time for which a client waits for the node of the guest, and the interval at which it asks.
 const WAIT_MAX: Duration = Duration::from_secs(120);
 const POLL: Duration = Duration::from_millis(100);
-/// Time in which that node repeats a failed attempt.
+/// Time for which the client keeps waiting although the node reports a failure, because the node tries again.
 const RETRY_TIME: Duration = Duration::from_secs(10);
 
 /// Snapshot or backup that a running guest must have as read-only disks.
@@ -95,7 +95,7 @@ impl AttachmentEntry {
             Err(error) if error.code() == ErrorCode::VmNotFound => return Ok(None),
             vm => vm?,
         };
-        // The node of a stopped VM need not answer.
+        // Without attachments, do not ask the VM's node: the node of a stopped VM may be down.
         if vm.options.attachments.is_empty() {
             return Ok(None);
         }
@@ -131,13 +131,13 @@ impl AttachmentEntry {
         Ok(self.to.in_project(&cluster.client.home_project().await?))
     }
 
-    /// Gives the point to the guest, and waits until that can read it.
+    /// Attaches the snapshot or backup, and waits until the guest can read it.
     pub async fn write(&self, cluster: &ClusterClient) -> anyhow::Result<AttachmentView> {
         attach(cluster, &self.to, &self.find(cluster).await?).await
     }
 }
 
-/// Gives a point to the guest of a VM, and waits until that can read it.
+/// Attaches a snapshot or backup to a VM, and waits until the guest can read it.
 pub async fn attach(
     cluster: &ClusterClient,
     vm: &VmName,
@@ -184,12 +184,13 @@ async fn find_backup(cluster: &ClusterClient, id: PointId) -> anyhow::Result<Att
     for target in &targets {
         match cluster.client.backups(&target.name, &filter).await {
             Ok(backups) if backups.is_empty() => {}
-            // An intact copy goes before a damaged one, whose point is unknown.
+            // Prefer a target with an intact copy. A damaged copy is listed without its `point`.
             Ok(backups) => {
                 if holder.is_none() || backups.iter().any(|backup| backup.point.is_some()) {
                     holder = Some(target.name.clone());
                 }
             }
+            // An unreadable target is only a warning, unless it is the last and all others were unreadable too.
             Err(ClientError::Fault(fault)) if unread.len() + 1 < targets.len() => {
                 let warning = format!("warning: {}", clean(&fault.to_string()));
                 cluster.report(Progress::Note(&warning));

@@ -31,10 +31,11 @@ pub trait HostEntry: Clone + PartialEq + JsonSchema + Serialize + DeserializeOwn
     /// Returns its name and its host.
     fn key(&self) -> (&str, &str);
 
-    /// Returns what a host has under a name now. The answer names the host in the same way.
+    /// Returns the pool or device that a host has under a name now. The result has `host` as it was given, whether name
+    /// or number.
     async fn read(cluster: &ClusterClient, name: &str, host: &str) -> anyhow::Result<Option<Self>>;
 
-    /// Returns true if it describes what a host has.
+    /// Returns true if this entry matches `present`, the result of `read`, so that nothing has to be written.
     fn describes(&self, present: &Self) -> bool;
 
     /// Creates or changes the pool or device.

@@ -33,12 +33,14 @@ pub enum UnknownHost {
     Ambiguous { name: String, numbers: String },
 }
 
-/// Returns true if a text is meant as the number of a node. A host with such a name cannot be called by it.
+/// Returns true if a text is meant as the number of a node. A host whose name looks like a number cannot be selected by
+/// its name.
 pub fn is_number(text: &str) -> bool {
     let digits = text.strip_prefix(['-', '+']).unwrap_or(text);
     digits.bytes().all(|byte| byte.is_ascii_digit())
 }
 
+/// Returns true if a name needs no quotes in a command, and cannot be taken for a number or for `all`.
 fn is_word(name: &str) -> bool {
     let is_plain = |c: char| c.is_alphanumeric() || matches!(c, '-' | '_' | '.');
     name.starts_with(char::is_alphanumeric)

@@ -9,13 +9,14 @@ pub async fn ended_by(client: &Client, proposal: &Proposal) -> anyhow::Result<Ve
     match everywhere.ended_protections(proposal).await {
         Ok(sentences) => Ok(sentences),
         Err(error) if error.needs_upgrade() => Ok(Vec::new()),
-        // The change itself gets the refusal, in the words that fit it.
+        // Ignore a refusal here. The request for the change itself will be refused too, with a better message.
         Err(ClientError::Fault(fault)) if fault.kind != FaultKind::Unavailable => Ok(Vec::new()),
         Err(error) => Err(error.into()),
     }
 }
 
-/// Returns a definition without its large parts, which protect nothing.
+/// Returns a definition without its first-boot and container settings. They can be large, and no protection depends on
+/// them.
 pub fn outline(definition: &VmDefinition) -> VmDefinition {
     let mut outline = definition.clone();
     outline.first_boot = FirstBoot::default();

@@ -181,7 +181,7 @@ impl VmWait {
     ) -> anyhow::Result<Option<VmView>> {
         let mut last = None;
         let end = tokio::select! {
-            // On a busy host both branches can be ready at once. The reason then goes before the time limit.
+            // On a busy host both branches can be ready at once. The result of `follow` then wins over the timeout.
             biased;
             end = self.follow(client, report, &mut last) => end?,
             () = tokio::time::sleep(self.limit.time) => End::TimedOut,
@@ -244,7 +244,7 @@ impl VmWait {
         Failure::new(self.limit.kind, message).next_step(next_step)
     }
 
-    /// Returns the reason why a VM cannot start, if time alone does not end it.
+    /// Returns the reason why a VM cannot start, if waiting will not help and a user has to change something.
     async fn lasting_obstacle(&self, client: &Client, view: &VmView) -> Option<String> {
         let Goal::Settled(Desired {
             power: Power::On,
@@ -256,6 +256,7 @@ impl VmWait {
         };
         let reason = view.reason.clone()?;
         let is_lasting = match view.options.reason_code? {
+            // The reason counts only if the node has reported it for this start, not for an earlier run.
             ErrorCode::PortTaken => view.observed_run >= run,
             ErrorCode::DoesNotFit => {
                 let verdicts = client.explain_vm(&self.name).await.ok()?.verdicts;
@@ -297,6 +298,7 @@ impl VmWait {
                     }
                 }
                 Err(ClientError::Fault(fault)) if fault.kind == FaultKind::NotFound => {
+                    // A node that lags may not know a VM that was just created, so "not found" is not final at first.
                     let may_be_new = matches!(self.goal, Goal::Settled(_)) && last.is_none();
                     if !may_be_new || begun.elapsed() > UNKNOWN_MAX {
                         return Ok(End::Gone);

@@ -20,7 +20,8 @@ pub(super) struct AttachmentStep {
     context: String,
 }
 
-/// Returns the attachments that guests lack, or lose because their VMs are `replaced`. Fails for a missing point.
+/// Returns the attachments that guests lack, or lose because their VMs are `replaced`. Fails if the snapshot or backup
+/// of such an attachment does not exist.
 pub(super) async fn plan(
     cluster: &ClusterClient,
     file: &ClusterFile,

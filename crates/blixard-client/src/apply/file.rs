@@ -32,8 +32,8 @@ use crate::text::clean;
 const FILE_BYTES_MAX: usize = 32 << 20;
 /// Most values in a file, and most that its aliases may add.
 const VALUES_MAX: usize = 4_000_000;
-/// Values that aliases may add to any file, and for each of its bytes. A short entry may repeat a long definition, but a
-/// few lines whose aliases nest must not keep the parser busy.
+/// Aliases may add `ALIAS_VALUES_MIN` values to any file, and `ALIAS_VALUES_PER_BYTE` more for each of its bytes. A
+/// short entry may repeat a long definition, but a few lines whose aliases nest must not keep the parser busy.
 const ALIAS_VALUES_MIN: usize = 20_000;
 const ALIAS_VALUES_PER_BYTE: usize = 32;
 /// Longest reason in an error. The parser quotes unknown keys, which may have any length.
@@ -115,7 +115,8 @@ pub struct ClusterFile {
     pub(super) name: String,
     /// Folder in which paths in the file start.
     pub(super) folder: PathBuf,
-    /// Value of the project label; `None` for standard input without a `project`.
+    /// Value of the label `blixard.project`, which marks the VMs that this file creates. It is not the name of a
+    /// project of the cluster. `None` for standard input without a `project`.
     pub(super) project: Option<String>,
     pub(super) projects: Vec<Spanned<Project>>,
     pub(super) grants: Vec<Spanned<GrantEntry>>,
@@ -329,7 +330,8 @@ impl ClusterFile {
         Ok(())
     }
 
-    /// Refuses user data whose lines YAML has joined. Its first line is a comment, so the guest would ignore it all.
+    /// Refuses user data whose lines YAML has joined into one. User data begins with a comment such as `#cloud-config`,
+    /// so the guest would ignore the whole joined line.
     fn check_scripts(&self, text: &str) -> anyhow::Result<()> {
         if !self
             .vms
@@ -352,6 +354,7 @@ impl ClusterFile {
             .and_then(|index| self.tabs.get(index))
             .copied()
             .unwrap_or(0);
+        // The parser has seen `TAB` in place of each leading tab, so its column is too high.
         let column = at
             .column()
             .saturating_sub((tabs * (TAB.len() - 1)) as u64)
@@ -502,7 +505,7 @@ pub(super) fn normalized(text: &str) -> (String, Vec<usize>) {
     (spaced, counts)
 }
 
-/// Returns a path as the value of a label. One that is too long, or is no plain text, becomes its hash.
+/// Returns a path as the value of a label. A path that is too long, or is not plain text, is replaced by its hash.
 fn project_of(path: &Path) -> String {
     if let Some(text) = path.to_str()
         && text.chars().count() <= LABEL_VALUE_CHARS_MAX

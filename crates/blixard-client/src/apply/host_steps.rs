@@ -64,7 +64,7 @@ impl<Entry: HostEntry> HostStep<Entry> {
             if present.is_none_or(|present| !wanted.value.describes(&present)) {
                 step.write(cluster, true).await?;
                 if step.is_new {
-                    // The node checks each entry alone.
+                    // A dry run sees only one entry, so the limit for all new entries together is checked here.
                     let count = added.entry(node).or_default();
                     *count += 1;
                     let total = Entry::count(cluster, node).await? + *count;
@@ -130,12 +130,12 @@ impl HostSteps {
         self.pools.iter().map(|step| step.entry.key().0).collect()
     }
 
-    /// Returns the same for devices.
+    /// Returns the names of the devices that a host is to get.
     pub(super) fn device_names(&self) -> Vec<&str> {
         self.devices.iter().map(|step| step.entry.key().0).collect()
     }
 
-    /// Returns the subject of each step, and true if that is new.
+    /// Returns for each step the description of its pool or device, and true if the step creates it.
     pub(super) fn subjects(&self) -> impl Iterator<Item = (String, bool)> {
         let pools = self.pools.iter().map(|step| (step.subject(), step.is_new));
         pools.chain(

@@ -42,7 +42,8 @@ fn owners(file: &ClusterFile, name: &ImageName, home: &ProjectName) -> BTreeSet<
     let mut projects = projects_with_data(file, name);
     let users = file.vms.iter().filter(|vm| vm.value.image == *name);
     projects.extend(users.map(|vm| vm.value.name.project_name()));
-    // All projects share what the project `default` imports.
+    // All projects share what the project `default` imports. So if `default` is the home project and needs the image,
+    // one import serves all.
     if projects.is_empty() || home.is_default() && projects.contains(home) {
         return [home.clone()].into();
     }

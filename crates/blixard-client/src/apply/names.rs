@@ -1,6 +1,7 @@
-//! The words of a file that the API does not have: names of hosts, and the keys `host` and `locked`.
+//! Translates the parts of a file that the API does not know: names of hosts, and the keys `host` and `locked`.
 //!
-//! A reader translates them while the definition of a VM is read, so that each error keeps its position in the file.
+//! A wrapper around the deserializer translates them while the definition of a VM is read, so that each error keeps its
+//! position in the file.
 
 use std::cell::{Cell, RefCell};
 use std::fmt;
@@ -24,7 +25,7 @@ struct Reading {
 }
 
 thread_local! {
-    /// `Deserialize` takes no argument, so [`with_directory`] passes this one for the time of its call.
+    /// `Deserialize` takes no argument, so [`with_directory`] passes the directory here while it parses.
     static READING: RefCell<Reading> = RefCell::default();
 }
 
@@ -51,7 +52,7 @@ fn number_of(name: &str) -> Result<NodeId, UnknownHost> {
     })
 }
 
-/// Place in a definition on the way to a name.
+/// Position of a value in the definition of a VM. Only the positions that lead to the name of a host are told apart.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Place {
     Vm,
@@ -227,8 +228,10 @@ impl<'de, Inner: MapAccess<'de>> MapAccess<'de> for Entries<Inner> {
     }
 }
 
-/// Gives the YAML of an export the words of a file. The caller has to check that the result reads back.
+/// Rewrites the YAML of an export to use the names of hosts, and the keys `host` and `locked`. The caller has to check
+/// that the result parses to the same content.
 pub(super) fn in_export(yaml: &str, hosts: &Directory) -> String {
+    // The keys that enclose the current line, each with its column.
     let mut keys: Vec<(usize, &str)> = Vec::new();
     let mut named = String::new();
     for line in yaml.lines() {
@@ -274,7 +277,7 @@ fn host_schema(description: &str) -> Value {
     serde_json::json!({ "description": description, "type": ["string", "integer", "null"] })
 }
 
-/// Adds the words of a file to the JSON schema of a definition.
+/// Adds the keys `host` and `locked` to the JSON schema of a definition, and allows names of hosts.
 pub(super) fn in_schema(schema: &mut Value) {
     let types = &mut schema["definitions"];
     let vm = &mut types["VmDefinition"]["properties"];

@@ -359,8 +359,8 @@ impl Steps {
     }
 }
 
-/// Changes a definition for a dry run beside the VM that it replaces. That VM still has the name, its addresses and its
-/// volumes.
+/// Changes a definition so that its dry run can pass while the VM that it replaces still exists. The old VM still holds
+/// the name, the addresses and the volumes, so the dry run must not ask for them.
 fn make_room_beside(old: &DefinitionView, definition: &mut VmDefinition) {
     for card in &mut definition.network_cards {
         card.ip = None;
@@ -429,7 +429,7 @@ impl Step {
         request.start = !options.leaves_stopped;
         request.unchecked_user_data = options.skips_user_data_check;
 
-        // A VM keeps the project that made it, or none.
+        // An existing VM keeps its `PROJECT_LABEL`, or its lack of one. Only a new VM gets the label of this file.
         let project = match present {
             Some(view) if action == Action::Change => {
                 request = request.expecting(&view);
@@ -488,12 +488,14 @@ impl Step {
             }
 
             let defined = match write::put(cluster, &request).await {
-                // The old VM still counts, and the quota is the last of the checks.
+                // The VM that is replaced still counts against the quota, so this refusal may be wrong. The node checks
+                // the quota last, so all other checks have passed.
                 Err(error) if self.old.is_some() && error.code() == ErrorCode::OverQuota => {
                     self.checked = true;
                     return Ok(());
                 }
-                // The node refuses another image at once, unless the VM is a container.
+                // An existing VM is to get an image that is not imported yet. Only a container gets this error: for any
+                // other VM, the node refuses a change of image before it looks for the image.
                 Err(error) if lacks_image && error.code() == ErrorCode::ImageNotFound => {
                     let image = &request.definition.image;
                     self.warnings.push(format!(

@@ -21,7 +21,8 @@ pub(super) struct PolicyStep {
     position: String,
 }
 
-/// Compares a file with the cluster. The node checks each policy whose project stays as it is.
+/// Returns the policies of a file that differ from the cluster's. The node checks each by a dry run, unless the plan
+/// creates or changes the policy's project.
 pub(super) async fn plan(
     cluster: &ClusterClient,
     file: &ClusterFile,

@@ -6,7 +6,7 @@ use super::plan::{Action, Steps};
 use crate::cluster::ClusterClient;
 use crate::protections;
 
-/// Definitions in one request, which keeps it far below the largest body.
+/// Most definitions in one request. This keeps a request far below the size limit of a body.
 const DEFINITIONS_PER_REQUEST: usize = 200;
 
 /// Returns a sentence for each protection that ends with the policies and the changed VMs of a plan.
@@ -29,6 +29,7 @@ pub(super) async fn ended_by(cluster: &ClusterClient, plan: &Steps) -> anyhow::R
 
     let mut sentences = Vec::new();
     let mut parts = changed.chunks(DEFINITIONS_PER_REQUEST);
+    // Send at least one request, because the policies alone may end protections.
     let first = parts.next().unwrap_or_default();
     for part in [first].into_iter().chain(parts) {
         proposal.definitions = part.to_vec();

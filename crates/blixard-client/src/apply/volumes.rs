@@ -15,7 +15,8 @@ pub(super) struct VolumeStep {
     #[serde(flatten)]
     pub(super) definition: VolumeDefinition,
     pub(super) is_new: bool,
-    /// Nodes of earlier releases refuse a request that names a pool.
+    /// True if the request has to name the pool. Otherwise it names none, because nodes of earlier releases refuse a
+    /// request with a pool.
     #[serde(skip)]
     changes_pool: bool,
     #[serde(skip)]

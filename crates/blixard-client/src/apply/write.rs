@@ -1,5 +1,5 @@
-//! Carries out a plan. It stops at the first failure. Of the steps for VMs, deletions come last, so that a failure
-//! among them loses nothing. Attachments follow, and can still fail.
+//! Carries out a plan, and stops at the first failure. VMs are deleted after all others are created or changed, so that
+//! a failure of those steps loses no VM. Attachments are written last, and can still fail.
 
 use std::time::{Duration, Instant};
 
@@ -73,7 +73,8 @@ async fn write_vms(
 
     for steps in plan.vms.chunk_by_mut(may_share_batch) {
         waits.extend(send_together(cluster, steps, limit).await);
-        // These requests survive the loss of a leader, and tell a lost answer from a conflict.
+        // Send the steps that the batch has not done, one by one. Unlike the batch, these requests are retried after
+        // the loss of a leader, and tell a lost answer from a conflict.
         for step in steps.iter_mut().filter(|step| !step.done) {
             if step.action != Action::None {
                 let wait = carry_out(cluster, step, limit, frontend).await;
@@ -166,7 +167,8 @@ pub async fn wait_for_all(
     let started = Instant::now();
     let mut last_error = None;
     for mut wait in waits {
-        // The VMs start at the same time, so the limit is for all of them. Each VM gets time for one view.
+        // The VMs start at the same time, so they share the limit. Each wait gets up to a second more, so that it can
+        // read the state of its VM even when the limit has passed.
         let time_left = limit.time.saturating_sub(started.elapsed());
         wait.limit.time = Duration::from_secs(time_left.as_secs().saturating_add(1));
         let Err(error) = frontend.wait_for_vm(&plan.cluster, &wait).await else {
@@ -228,7 +230,8 @@ async fn delete(cluster: &ClusterClient, old: &DefinitionView) -> Result<(), Cli
     }
 }
 
-/// Sends a definition, also as a dry run. A conflict with a VM that has this definition counts as no change.
+/// Sends a definition, for a dry run or for real. If the node reports a conflict, but the VM already has this
+/// definition, the result is "unchanged" instead of an error.
 pub(super) async fn put(
     cluster: &ClusterClient,
     request: &PutDefinition,

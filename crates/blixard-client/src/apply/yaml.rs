@@ -1,4 +1,4 @@
-//! Finds what YAML would read otherwise than the writer of a file has meant.
+//! Finds the places that YAML would read differently from what the author of a file has meant.
 
 use blixard_api::first_boot::has_header;
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle};
@@ -18,7 +18,8 @@ const MAPPING_KEYS: [&str; 8] = [
     "placement",
     "require",
 ];
-/// Keys whose value is a list. An empty `vms` must be written out, because `--prune` then deletes all VMs.
+/// Keys whose value is a list. `vms` is left out on purpose: an empty list lets `--prune` delete all VMs, so the author
+/// has to write `[]`.
 const LIST_KEYS: [&str; 13] = [
     "allow",
     "cds",
@@ -50,7 +51,8 @@ pub(super) struct UnknownTag {
 pub(super) fn with_empty_collections(text: &str) -> Result<String, UnknownTag> {
     let mut completed = String::with_capacity(text.len());
     let mut copied = 0;
-    // The empty collection for the last key, and the end of that key.
+    // If the last event was a key of a list or mapping: the text of its empty value, and the offset at which the key
+    // ends.
     let mut last_key: Option<(&str, usize)> = None;
     // A policy without labels selects all VMs, so its writer has to say that with `{}`.
     let mut is_in_policies = false;

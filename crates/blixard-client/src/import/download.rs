@@ -138,7 +138,8 @@ impl Importer {
     }
 }
 
-/// Returns the request that has a node download an image, unless the download needs something of this user.
+/// Returns the request that has a node download an image. Returns `None` if the download needs this user's proxy,
+/// credentials or mirror.
 fn request_for_node(
     fetcher: &Fetcher,
     name: &ImageName,

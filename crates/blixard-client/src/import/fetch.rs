@@ -95,8 +95,8 @@ pub struct Fetcher {
     pub scratch: PathBuf,
     /// Archive that has the runtime of containers. Without a value, Debian's own.
     pub debian_mirror: Option<Address>,
-    /// True on a node and in the dashboard's server. Their users cannot get at the files of this host, so a file that
-    /// cannot be unpacked does not stay.
+    /// True on a node and in the dashboard's server. Their users have no access to the files of this host, so a
+    /// download that cannot be unpacked is removed, and errors do not name it.
     pub serves_others: bool,
 }
 
@@ -178,7 +178,8 @@ impl Fetcher {
         }
     }
 
-    /// Returns the qcow2 or raw disk that a regular file is, or has in it. A temporary file may have no path.
+    /// Returns `file` itself if it is a qcow2 or raw disk, and otherwise the disk that is unpacked or converted from
+    /// it. `file` must be a regular file. `path` is `None` for a temporary file without a name.
     pub async fn unpack(
         &self,
         file: File,

@@ -151,7 +151,7 @@ impl Importer {
         }
     }
 
-    /// With true, this host downloads also what a node could.
+    /// With true, this host downloads every image itself, even if a node could download it.
     #[doc(hidden)]
     #[must_use]
     pub fn download_here(mut self, downloads_here: bool) -> Self {
@@ -183,7 +183,7 @@ impl Importer {
             .await
     }
 
-    /// Does the same, for a path that starts in `folder`.
+    /// Imports like `import`, but a relative path starts in `folder`.
     #[doc(hidden)]
     pub async fn import_from(
         &self,

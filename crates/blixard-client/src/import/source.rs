@@ -33,7 +33,7 @@ pub fn reference_of(
 
 /// Returns the download for a URL or for a name of the library, and `None` for the path of a file.
 ///
-/// Only a name of the library awaits `architecture`.
+/// The future `architecture` is awaited only if the source is a name of the library.
 pub async fn locate(
     library: &Library,
     source: &str,
@@ -59,7 +59,8 @@ pub async fn locate(
     Ok(None)
 }
 
-/// Checks a source without any download. Only a path that leads nowhere shows in this way.
+/// Checks a source without any download. This finds a file that cannot be opened and a misplaced checksum, but not a
+/// wrong URL or name.
 pub fn check_source(source: &str, checksum: Option<&str>, folder: &Path) -> anyhow::Result<()> {
     let file = folder.join(source);
     if file.is_file() && checksum.is_some() {

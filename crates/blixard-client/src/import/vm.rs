@@ -75,7 +75,7 @@ impl Importer {
         };
         let created = created.await;
         if created.is_err() {
-            // This only spares the wait for the operation's deadline, so the first error says more.
+            // A failure to cancel is ignored: the operation also ends at its deadline, and the first error says more.
             let _ = self.client.cancel_operation(operation).await;
         }
         created

@@ -19,9 +19,11 @@ const POLL_MIN: Duration = Duration::from_millis(30);
 const POLL_MAX: Duration = Duration::from_millis(200);
 /// Time for which the cluster or the operation's node may not answer, as during a restart.
 const SILENCE_MAX: Duration = Duration::from_secs(90);
-/// The same for work that another node takes over. A leader waits for the silent node, and a new leader waits again.
+/// Replaces `SILENCE_MAX` for downloads and restores, which another node can take over. The leader first waits for the
+/// silent node, and a new leader begins that wait again.
 const TAKEOVER_MAX: Duration = Duration::from_millis(3 * FAILING_AFTER_MS);
-/// Time for which an obstacle has to last. A new leader counts nodes as silent until they have answered it.
+/// Time for which an obstacle, which only a user can remove, has to last before the wait ends. A short one may be
+/// false: a new leader counts nodes as silent until they have answered it.
 const OBSTACLE_MIN: Duration = Duration::from_secs(3);
 
 impl ClusterClient {
@@ -58,7 +60,8 @@ impl ClusterClient {
 pub enum Followed {
     /// An operation of which the cluster has a record.
     Recorded(OperationId),
-    /// Work that a released route has begun. A cluster below feature level 4 has no record of it.
+    /// Work that was begun through an API route of release 0.3.0, with the id of its operation if there is one. A
+    /// cluster below feature level 4 has no record of the work.
     Released(Option<OperationId>, ReleasedWork),
 }
 
@@ -133,7 +136,8 @@ impl Followed {
             Self::Recorded(id) => client.operation(*id).await,
             Self::Released(None, work) => work.view(client).await,
             Self::Released(Some(id), work) => match client.operation(*id).await {
-                // The work may have ended before the level rose.
+                // The cluster has no record: it is below feature level 4, or the work ended before it reached that
+                // level.
                 Err(error) if error.needs_upgrade() || error.code() == ErrorCode::NotFound => {
                     work.view(client).await
                 }

@@ -13,7 +13,7 @@ const UNKNOWN_RESULT: (ErrorCode, &str) = (
     "its result is unknown: see `blixard events`",
 );
 
-/// Work that a released route has begun.
+/// Work that was begun through an API route of release 0.3.0.
 pub enum ReleasedWork {
     /// A job, with its description.
     Job(JobView, String),
@@ -57,7 +57,7 @@ impl ReleasedWork {
         Ok(view)
     }
 
-    /// Cancels a migration. No command cancels the other kinds at Ctrl-C.
+    /// Cancels a migration. Does nothing for the other kinds, which no command cancels at Ctrl-C.
     pub(super) async fn cancel(&self, client: &Client) -> Result<(), ClientError> {
         match self {
             Self::Migration(vm, _) => client.cancel_move(vm).await,
