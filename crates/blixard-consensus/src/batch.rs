@@ -9,9 +9,9 @@
 use blixard_core::{Command, DecodeError, Outcome};
 use bytes::Bytes;
 
-/// First byte of a batch. That of a command is the number of its format, and never this one.
+/// First byte of a batch. A single command begins with the number of its own format, which is never this number.
 const FORMAT: u8 = 4;
-/// Most commands in an entry. Nothing else is applied meanwhile.
+/// Most commands in an entry. It limits how long one entry keeps the state locked.
 const COMMANDS_MAX: usize = 256;
 /// Size at which an entry takes no more commands.
 pub(crate) const FULL_BYTES: usize = 64 << 10;
@@ -26,7 +26,7 @@ pub struct Batch {
 }
 
 impl Batch {
-    /// Returns true unless an entry is a single command.
+    /// Returns true if a log entry is a batch, and false if it is a single command.
     pub fn is_format_of(entry: &[u8]) -> bool {
         entry.first() == Some(&FORMAT)
     }

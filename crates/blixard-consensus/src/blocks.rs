@@ -25,7 +25,8 @@ const ZSTD_LEVEL: i32 = 1;
 /// The newest whole blocks, compressed.
 #[derive(Debug, Default)]
 pub(super) struct Blocks {
-    /// Raft guarantees that logs with an equal entry are equal before it. So the last entry identifies a block.
+    /// Raft guarantees that two logs with the same entry also agree on all earlier entries. So the id of its last entry
+    /// identifies a block.
     by_last_entry: BTreeMap<LogId, Bytes>,
     bytes: usize,
 }
@@ -47,7 +48,7 @@ impl Blocks {
     }
 
     fn compressed(&mut self, block: &[Entry]) -> io::Result<Bytes> {
-        // Only a whole block is kept.
+        // Only a whole block is cached. A partial block is compressed anew each time.
         let Some(last) = block.get(BLOCK_ENTRIES as usize - 1) else {
             return compress(block);
         };

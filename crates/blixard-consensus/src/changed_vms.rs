@@ -9,7 +9,7 @@ const COMMANDS_MAX: usize = 16_384;
 
 #[derive(Debug, Default)]
 pub(crate) struct ChangedVms {
-    /// Index of the last entry that may have changed anything.
+    /// Index of the last entry whose changes are unknown: it may have changed any VM, or its record was dropped.
     anything_at: u64,
     /// Each later command, by the index of its entry.
     recent: VecDeque<(u64, VmId)>,
@@ -24,7 +24,7 @@ impl ChangedVms {
         }
     }
 
-    /// Records that an entry has changed one VM or, without one, anything.
+    /// Records that an entry has changed only the VM `only_vm`. `None` means that it may have changed any VM.
     pub(crate) fn record(&mut self, index: u64, only_vm: Option<VmId>) {
         let Some(vm) = only_vm else {
             self.anything_at = index;
@@ -39,7 +39,8 @@ impl ChangedVms {
         self.recent.push_back((index, vm));
     }
 
-    /// Returns the VMs that the entries after an index have changed; none if anything may have changed.
+    /// Returns the VMs that the entries after an index have changed. Returns `None` if that is unknown: the caller must
+    /// then look at all VMs.
     pub(crate) fn since(&self, index: u64) -> Option<BTreeSet<VmId>> {
         if index < self.anything_at {
             return None;

@@ -76,7 +76,8 @@ pub trait Environment: Debug + Clone + Copy + Default + Eq + Ord + Send + Sync +
         answer: impl FnMut(Vec<Job>, Done) + Send + 'static,
     ) -> io::Result<()>;
 
-    /// Returns the time that passes while openraft's clock advances by `time`.
+    /// Returns the real time that passes while openraft's clock advances by `time`. On a real host, that clock is
+    /// slowed down when the links are slow (`raft_clock.rs`).
     fn stretched(time: Duration) -> Duration {
         time
     }

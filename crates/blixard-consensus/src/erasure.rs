@@ -16,7 +16,8 @@ use tokio::time::{sleep, timeout};
 use super::Raft;
 use super::files::LOG_FILE;
 
-/// Wait before an erasure, in which the other members get the entry from the log, and further removals join it.
+/// Wait before an erasure. Meanwhile the other members can still get the entry from the log, and further removals can
+/// share the erasure.
 const ERASE_AFTER: Duration = Duration::from_secs(2);
 /// Time limit for the snapshot and the purge. A leader purges nothing that it is sending to a member.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -62,7 +63,8 @@ impl Raft {
         let purged = timeout(PURGE_TIMEOUT, self.purge_through(index)).await;
         purged.context("the log was not purged in time")??;
         let state = self.machine.drop_free_pages().await;
-        // This also flushes the folder with the state's new file, or stops the log.
+        // Erase the log even if the copy of the state has failed. That erasure also flushes the folder, which may have
+        // the state's new file, and stops the log if the flush fails.
         let log = self.log_requests.erase().await;
         state.and(log)?;
         self.machine.record_erasure(index).await?;

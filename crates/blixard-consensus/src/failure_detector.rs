@@ -36,10 +36,10 @@ const CHECK_MAX: Duration = Duration::from_millis(500);
 /// A leader stops its heartbeats when no majority has answered for this many longest election timeouts. On a busy
 /// host, answers are often late by one or two.
 const UNANSWERED_ELECTIONS_MAX: u32 = 3;
-/// Longest delay of answers that extends this time.
+/// Upper limit for `AnswerDelay`, the measured delay of answers, which extends the time of `UNANSWERED_ELECTIONS_MAX`.
 const ANSWER_DELAY_MAX: Duration = Duration::from_secs(1);
-/// Number of longest election timeouts for which the leader is silent, and then sends heartbeats, in turns. It is
-/// enough time to elect another leader.
+/// A leader without a majority alternates between silence and heartbeats. This is the length of each phase, in longest
+/// election timeouts. It is enough time to elect another leader.
 const SILENT_ELECTIONS: u32 = 6;
 
 #[derive(Debug, Default)]
@@ -102,11 +102,12 @@ impl Silences {
         silence / 2u32.saturating_pow(u32::try_from(halves).unwrap_or(u32::MAX))
     }
 
-    /// Returns how much longer the leader may be silent before this node stands for election. None when that time is
-    /// over.
+    /// Returns how much longer the leader may be silent before this node stands for election. Returns `None` when that
+    /// time is over, or no leader was ever heard.
     fn time_left(&self, timing: Timing, now: Instant) -> Option<Duration> {
         let (_, last) = self.leader?;
-        // The silences of a leader at rest, with a little delay, are no sign of an unsteady link.
+        // An idle leader sends heartbeats only every `at_rest`. Silences up to a third longer than that are no sign of
+        // an unsteady link.
         let mut longest = self.longest_at(now);
         if longest <= timing.at_rest / 3 * 4 {
             longest = Duration::ZERO;
@@ -126,8 +127,8 @@ impl Silences {
 #[derive(Debug, Clone, Default)]
 pub(super) struct FailureDetector {
     silences: Arc<Mutex<Silences>>,
-    /// Signals each request that follows a pause. [`control_elections`] then sets its timer anew, while the thread is
-    /// awake anyway, and the timer never has to wake it.
+    /// Signals each request of a leader that follows a pause. [`control_elections`] then restarts its timer while the
+    /// thread is awake anyway. So the timer need not wake an idle node as long as the leader is heard.
     heard_again: Arc<Notify>,
 }
 
@@ -225,6 +226,8 @@ impl AnswerDelay {
     fn overdue(&mut self, unanswered: Duration, now: Instant) -> Duration {
         if let Some((before, checked_at)) = self.last.replace((unanswered, now)) {
             let since_check = now.saturating_duration_since(checked_at);
+            // Without a new answer, the age would have grown by `since_check`. The small margin allows for imprecise
+            // measurements.
             let has_answer = unanswered + CHECK_MIN / 10 < before + since_check;
             if has_answer {
                 // The answer may have come just after the last check.
@@ -299,6 +302,7 @@ pub(super) async fn control_elections<E: Environment>(
                 metrics.last_log_index,
                 metrics.local_committed.map(|id| id.index),
             );
+            // Time in which this process was paused does not count as unanswered (see `Uptime`).
             (group.state, position, unanswered.min(running_for))
         };
         let leads = state == ServerState::Leader;

@@ -1,4 +1,5 @@
-//! Keeps apart the log of a cluster before its recovery and the log after it.
+//! Keeps apart the log of a cluster before its recovery and the log after it. Each recovery begins a new *generation*,
+//! which is the upper half of Raft's term. This fence has nothing to do with the fences of leases.
 //!
 //! The nodes that the recovery gave up may still run, with a leader of their own, in a part of the network that is
 //! connected again later. Raft would mix the two histories: it assumes that there is one committed log, and that the

@@ -1,7 +1,7 @@
 //! Gathers the proposals of a busy node into batches, from feature level 4 on.
 //!
-//! A proposal alone is written at once. Beside several others, it waits a moment for more, and all share one request to
-//! the leader and one log entry.
+//! While few proposals are in progress, each is written at once. When there are many, a new proposal waits a moment for
+//! more, and these share one request to the leader and one log entry.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -61,7 +61,8 @@ fn copy_of(error: &ConsensusError) -> ConsensusError {
 }
 
 impl<E: Environment> Raft<E> {
-    /// Returns true if an encoded command can be part of a batch. One that the leader refuses would fail the others.
+    /// Returns true if an encoded command can be part of a batch. A command that the leader's level gate might refuse
+    /// cannot, because the refusal would fail the whole batch.
     pub(crate) fn may_gather(&self, change: &blixard_core::Change, encoded: &Bytes) -> bool {
         encoded.len() <= batch::FULL_BYTES
             && self.read(|state| state.level >= FeatureLevel::FOURTH)

@@ -104,7 +104,8 @@ impl Heartbeats {
         self.voters.pause_for(self.node)
     }
 
-    /// Returns true while no heartbeat may be repeated.
+    /// Returns true while this node does not lead, or has stopped its heartbeats on purpose. No heartbeat may be
+    /// repeated then.
     pub(super) fn is_silent(&self) -> bool {
         self.voters.0.read().is_silent
     }
@@ -114,7 +115,8 @@ impl Heartbeats {
         self.voters.excludes(self.node)
     }
 
-    /// Returns the remembered answer when the heartbeat need not be sent, otherwise the heartbeat to send.
+    /// Returns `Ok` with the remembered answer when the heartbeat need not be sent, otherwise `Err` with the heartbeat
+    /// to send.
     pub(super) fn next<E: Environment>(
         &self,
         request: &AppendEntriesRequest<Group<E>>,

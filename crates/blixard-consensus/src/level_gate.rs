@@ -1,8 +1,9 @@
 //! Keeps commands out of the log that a member could not decode.
 //!
-//! Apply checks the feature level too, but too late for an old member: it stops at such an entry. So the leader checks
-//! before it writes. That is safe for most commands, because the level never falls. A rise also depends on the versions
-//! of the members, so it waits for all earlier entries, and new versions wait for the rise.
+//! The state machine checks the feature level too, but too late for an old member, which stops at an entry that it
+//! cannot decode. So the leader checks before it writes. For most commands that check stays valid, because the level
+//! never falls. A command that raises the level also depends on the versions of the members. So it waits until all
+//! earlier entries are applied, and commands that set a version wait until it is written.
 
 use std::sync::Arc;
 
@@ -18,7 +19,8 @@ use super::machine::{Machine, OpenRaft};
 #[derive(Clone)]
 pub(super) struct LevelGate<E> {
     machine: Machine<E>,
-    /// Shared by commands that set the version of a node, exclusive for a rise.
+    /// Commands that set the version of a node hold this lock shared. A command that raises the level holds it
+    /// exclusively.
     versions: Arc<RwLock<()>>,
 }
 

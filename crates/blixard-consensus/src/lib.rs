@@ -117,6 +117,7 @@ pub struct Raft<E: Environment = Real> {
     log_view: LogView,
     log_requests: LogRequests<E>,
     fence: Fence,
+    /// Entries and vote of a planned recovery, which are added to the log once it is closed.
     rewrite: watch::Sender<Option<Rewrite>>,
     link: Arc<dyn Link>,
     metrics: Arc<Metrics>,
@@ -128,6 +129,7 @@ pub struct Raft<E: Environment = Real> {
     /// Closes when openraft's core ends. The metrics do not show this: a core that panicked leaves the last ones
     /// unchanged.
     runs: watch::Receiver<()>,
+    /// Received part of an interrupted snapshot.
     partial: Partial,
     reads: ReadRounds,
     proposals: Arc<gathering::Proposals>,
@@ -149,8 +151,8 @@ impl Raft {
         Self::start_boxed(dir, node, config, transport, metrics).await
     }
 
-    /// The crate that polls a future compiles it, and with this one the core of openraft. The box keeps that in this
-    /// crate, which is optimised for speed.
+    /// Boxes the future of `open`. A future is compiled in the crate that polls it, and this future includes the core
+    /// of openraft. The box keeps that code in this crate, which is optimised for speed.
     #[inline(never)]
     fn start_boxed(
         dir: &Path,
@@ -312,7 +314,7 @@ impl<E: Environment> Raft<E> {
         server::serve_stream(self.server_context(), peer, send, recv).await
     }
 
-    /// Serves a stream like [`Raft::serve_stream_of`], for an unknown peer. That gets no lease.
+    /// Serves a stream like [`Raft::serve_stream_of`], for an unknown peer. Such a peer gets no lease.
     #[deprecated(since = "0.3.0", note = "use `serve_stream_of`")]
     pub async fn serve_stream(&self, send: Outgoing, recv: Incoming) -> io::Result<()> {
         self.serve_stream_of(EndpointId([0; 32]), send, recv).await
@@ -441,8 +443,8 @@ impl<E: Environment> Raft<E> {
         self.machine.watch()
     }
 
-    /// Returns the index of the last applied entry, and the VMs that the entries after `since` have changed. There are
-    /// none if anything may have changed.
+    /// Returns the index of the last applied entry, and the VMs that the entries after `since` have changed. The set is
+    /// `None` if that is unknown: the caller must then look at all VMs.
     #[doc(hidden)]
     pub fn changed_vms(&self, since: u64) -> (u64, Option<BTreeSet<VmId>>) {
         self.machine.changed_vms(since)

@@ -97,8 +97,8 @@ impl LogView {
         self.memory().last()
     }
 
-    /// Returns the last entry known to be committed, `applied` or a later one, and the last entry of each term after
-    /// it.
+    /// Returns two things: the last entry known to be committed, which is `applied` or a later entry, and the last
+    /// entry of each term in the rest of the log.
     pub(super) fn ends(&self, applied: Option<LogId>) -> (Option<LogId>, Vec<LogId>) {
         let memory = self.memory();
         let agreed = memory.committed.max(memory.purged).max(applied);
@@ -258,7 +258,8 @@ struct Writer {
 
 impl Writer {
     fn write<E: Environment>(&mut self, batch: &[Write<E>]) -> io::Result<()> {
-        // The commit mark may be ahead of the entries in this batch. In that case `load` drops it.
+        // The commit mark, the last entry known to be committed, may be ahead of the entries in this batch. If the node
+        // then crashes, `disk::load` ignores the mark.
         let committed = self
             .memory
             .read()
@@ -340,7 +341,8 @@ impl<E: Environment> RaftLogReader<Group<E>> for LogStore<E> {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        // More entries follow a full request. The next one then begins with a block that is already compressed.
+        // A full request is probably followed by another. End it at the boundary of a block, so that the next request
+        // begins with a whole block, whose compressed form is cached (`blocks.rs`).
         let end = if end.saturating_sub(start) >= APPEND_ENTRIES_MAX {
             end - end % BLOCK_ENTRIES
         } else {

@@ -34,13 +34,15 @@ const TRACES_MAX: usize = 1024;
 const LARGE_STATE_VMS: u64 = 5000;
 /// Entries between two snapshots of a large group, for each member.
 const ENTRIES_PER_MEMBER: u64 = 50;
-/// Commands in batches after which a snapshot is due, unless the state has more VMs.
+/// Number of commands in batches after which a snapshot is due. If the state has more VMs than this, their number is
+/// the limit.
 const BATCHED_MAX: u64 = 20_000;
-/// Most batches whose outcomes wait for their writer, which may have given up.
+/// Most batches whose outcomes are kept until their proposer takes them. A proposer that has given up never does.
 const UNTAKEN_MAX: usize = 4096;
 const META: &str = "meta";
 const STATE: &str = "state";
-/// Row with the index of an erasure that is due. After a restart, the log no longer shows its cause.
+/// Row with the index of an erasure that is due (`erasure.rs`). It is stored with the snapshot, because a restart does
+/// not apply the entry that removed the secret again.
 const ERASURE: &str = "erasure";
 
 /// openraft with this cluster's types and state machine.
@@ -77,7 +79,7 @@ impl Progress {
 /// The stored snapshot once it was read. All members that need it share this copy.
 #[derive(Default)]
 struct ReadSnapshot {
-    /// Number of snapshots that this process has stored.
+    /// Number of snapshots that this process has stored. A reader compares it to notice that its result is stale.
     stores: u64,
     found: Option<(SnapshotMeta, Bytes)>,
 }
@@ -202,7 +204,8 @@ impl<E: Environment> Machine<E> {
         self.applied.reaches(index).await;
     }
 
-    /// Returns the index of the last applied entry, and the VMs that have changed after another one.
+    /// Returns the index of the last applied entry, and the VMs that have changed after the index `since`, or `None` if
+    /// those are unknown.
     pub(super) fn changed_vms(&self, since: u64) -> (u64, Option<BTreeSet<VmId>>) {
         let progress = self.progress();
         let index = progress.applied.map_or(0, |id| id.index);
@@ -247,7 +250,8 @@ impl<E: Environment> Machine<E> {
                 progress.erasure_due = Some(index);
             }
             let changed = command.change.only_vm();
-            // The change may create the successor of a container.
+            // A container whose root disk is being replaced gets a new VM id, its successor. A change to it may create
+            // that second VM, so it does not count as the change of one VM.
             let changed = changed.filter(|vm| state.successor_of(*vm).is_none());
             progress.changed_vms.record(index, changed);
             self.store_trace(&command.change, logged.1);
@@ -436,7 +440,8 @@ fn erasure_in(
     Ok(bytes.map(u64::from_le_bytes))
 }
 
-/// Reads the last snapshot. Writes nothing, because entries are applied only after that.
+/// Reads the last snapshot. Unlike `load`, it writes nothing, because openraft applies no entries until this read has
+/// returned.
 fn read_snapshot(
     db: &Database,
 ) -> Result<Option<(SnapshotMeta, Bytes)>, Box<dyn std::error::Error>> {
@@ -543,8 +548,9 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
         Ok(())
     }
 
-    /// A snapshot costs time for each VM, so a large state gets one only after as many commands as it has VMs. In a
-    /// large group it is rare too: each learner whose position the leader is still searching for will need it.
+    /// Returns `None` to defer a snapshot. A snapshot costs time for each VM, so a large state gets one only after as
+    /// many commands as it has VMs. A large group gets few snapshots too: after each, the leader has to send it to
+    /// every learner whose position in the log it is still searching for.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Self> {
         let (vms, applied) =
             self.read_with_index(|state, applied| (state.vms.len() as u64, applied));
@@ -577,8 +583,8 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
         let fresh = fresh.map_err(|error| {
             io::Error::other(format!("failed to decode the leader's snapshot: {error}"))
         })?;
-        // The snapshot replaces entries that this node may have stored without applying them. So its state does not
-        // tell whether its files have a secret that is gone by now.
+        // The snapshot replaces entries that this node may have stored without applying them. Those entries may hold a
+        // secret that has been removed since, and the node cannot tell. So an erasure is always due.
         let erasure_due = meta.last_log_id.map(|id| id.index);
         self.store(meta, snapshot, erasure_due).await?;
         let old = {

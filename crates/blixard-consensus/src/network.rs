@@ -221,7 +221,8 @@ impl<E: Environment> Peer<E> {
     ) -> Result<SnapshotResponse<Group<E>>, RPCError<Group<E>>> {
         let Snapshot { meta, snapshot } = snapshot;
         let len = snapshot.len() as u64;
-        // openraft repeats this for a member that is away, and a large snapshot takes long to hash.
+        // Open the stream before the snapshot is hashed: openraft repeats this call for a member that is away, and a
+        // large snapshot takes long to hash.
         let opened = E::timeout(HELD_TIMEOUT, self.link.open(self.endpoint, KIND_UNARY)).await;
         let (send, recv) = opened
             .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
@@ -231,6 +232,7 @@ impl<E: Environment> Peer<E> {
             recv,
             buffer: BytesMut::new(),
         });
+        // A large cluster limits the number of snapshots that are sent to learners at once.
         let _permit = if self.heartbeats.pause().is_some() {
             Some(self.learners.begin_snapshot().await)
         } else {
@@ -336,8 +338,9 @@ impl<E: Environment> RaftNetworkV2<Group<E>> for Peer<E> {
         }
     }
 
-    /// Returns at once, before `input` yields a request. After a failure, openraft makes `input` pause, and it can
-    /// stop a replication task only while the task reads answers.
+    /// Returns the stream of answers at once, before `input` yields a request. After a failure, openraft makes `input`
+    /// pause, and it can stop a replication task only while the task reads answers. A wait for `input` here would delay
+    /// that stop.
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,

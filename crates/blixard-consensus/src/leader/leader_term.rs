@@ -75,8 +75,8 @@ impl LeaderTerm {
         }
     }
 
-    /// Returns true if learners may be added now, and records that. Each addition sends the list of all members to each
-    /// of them, so a large group adds many at once.
+    /// Returns true if learners may be added now, and records the time. Each addition sends the list of all members to
+    /// every member. So a large group pauses between additions, and then adds many learners at once.
     pub(super) fn may_add_learners(&mut self, view: &GroupView, now: Instant) -> bool {
         let count = view.learners.len();
         let pause = ADD_PAUSE_PER_LEARNER * count as u32;

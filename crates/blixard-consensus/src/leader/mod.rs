@@ -30,7 +30,7 @@ use vm_plan::VmFacts;
 
 /// Maximum wait between two rounds of the leader. Nodes that have stopped answering are noticed only in a round.
 const TICK: Duration = Duration::from_millis(250);
-/// Maximum wait of a node that does not lead. The watchdog expects turns of the loop from each node.
+/// Maximum wait of a node that does not lead. The watchdog expects this loop to keep running on every node.
 const FOLLOWER_TICK: Duration = Duration::from_secs(5);
 /// Minimum wait between two rounds. Changes in this time are handled together, which saves work when there are many
 /// writes.
@@ -102,7 +102,8 @@ async fn run_rounds<E: Environment>(raft: &Raft<E>, metrics: &Metrics) {
             continue;
         }
         E::sleep(GATHER).await;
-        // In a large cluster, the answer of some learner changes the group all the time.
+        // Wake at changes of the group only if it has a few learners. With many, their answers would start a round all
+        // the time.
         let awaits_learners =
             view.is_leader() && (1..=LARGE_MEMBERS).contains(&view.learners.len());
         let change_or_caught_up = async {

@@ -9,10 +9,10 @@ use blixard_core::{Change, NodeId, State, VmId};
 use super::WRITES_MAX;
 use crate::{Environment, Raft};
 
-/// Most replicated VMs and disks that each round looks at. A plan for more could delay heartbeats, so it runs on
-/// another thread. Writes wait for it, so a pause follows.
+/// Most replicated VMs and disks for which a round plans on its own task. A larger plan could delay heartbeats, so it
+/// runs on another thread. No entry is applied meanwhile, so a pause follows before the next such plan.
 const REPLICATED_AT_ONCE_MAX: usize = 1000;
-/// That pause, for each VM or disk.
+/// Length of the pause after a large plan, for each replicated VM or disk.
 const PAUSE_PER_REPLICATED: Duration = Duration::from_micros(30);
 
 /// Everything that the plans depend on.
@@ -23,6 +23,7 @@ pub(super) struct VmFacts {
     pub(super) voters: usize,
     /// Nodes that may receive VMs, once that is known.
     pub(super) open: Option<BTreeSet<NodeId>>,
+    /// Nodes that were lost several times lately. They get VMs and replicas only if no other node can.
     pub(super) set_aside: BTreeSet<NodeId>,
     /// Nodes whose replicas count.
     pub(super) present: BTreeSet<NodeId>,
@@ -34,6 +35,7 @@ pub(super) struct VmPlanner {
     /// Facts of the last plan of each kind, if it was empty.
     all_placed: Option<VmFacts>,
     all_replicated: Option<VmFacts>,
+    /// End of the pause after a large plan of replicas.
     replicas_due: Option<Instant>,
 }
 
@@ -91,7 +93,8 @@ impl VmPlanner {
 }
 
 impl VmFacts {
-    /// Plans with the open nodes that are not set aside. The others get what is left in a later round.
+    /// Runs `plan` with the open nodes that are not set aside. Only if that plans nothing does it run with all open
+    /// nodes. So the nodes that are set aside get only what fits nowhere else.
     fn on_steady_nodes<T>(&self, plan: impl Fn(&BTreeSet<NodeId>) -> Vec<T>) -> Vec<T> {
         let Some(open) = &self.open else {
             return Vec::new();

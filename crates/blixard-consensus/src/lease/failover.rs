@@ -13,8 +13,9 @@ use crate::{Environment, Raft};
 
 /// Time between two rounds for VMs that cannot fail over. A change of the state ends it early.
 const RETRY_EVERY: Duration = Duration::from_secs(1);
-/// Shortest time between two rounds, and that after a round in which no VM could fail over.
+/// Shortest time between two rounds.
 const ROUND_WAIT_MIN: Duration = Duration::from_millis(10);
+/// Shortest wait after a round in which no VM could fail over.
 const STRANDED_WAIT: Duration = Duration::from_millis(500);
 /// Time in which all running nodes have answered a new leader.
 const FIRST_ANSWERS: Duration = Duration::from_secs(1);
@@ -23,8 +24,8 @@ const AT_ONCE_MAX: usize = 100;
 /// Time for which a failed pool may return before its VMs leave.
 const POOL_WAIT: Duration = Duration::from_secs(15);
 
-/// For each fenced node: the epoch of its lease, and the instant at which this process has learned of the fence. A wall
-/// clock that jumps would let an old replica seem fresh.
+/// For each fenced node: the epoch of its lease, and the instant at which this process has learned of the fence. The
+/// instant is monotonic, because a wall clock that jumps would let an old replica seem fresh.
 #[derive(Default)]
 struct Fences(BTreeMap<NodeId, (u64, Instant)>);
 
@@ -51,7 +52,8 @@ impl Fences {
 #[derive(Default)]
 struct PoolFailures {
     failed_at: BTreeMap<VmId, Instant>,
-    /// Each with the run of its eviction.
+    /// By VM and the run that its eviction has begun. An eviction ends the guest of a VM whose pool has failed, so that
+    /// the VM can fail over.
     ended_at: BTreeMap<(VmId, u64), Instant>,
 }
 
@@ -205,8 +207,8 @@ fn replicas_to_ask(
     replicas
 }
 
-/// Returns true if the change is a failover, and was applied. Apply checks the fence, so any leader may
-/// write it.
+/// Proposes a change. Returns true if it is a failover, and was applied. The state machine checks the fence when it
+/// applies the change, so it does no harm if a later leader writes it.
 async fn write<E: Environment>(raft: &Raft<E>, change: AvailabilityChange) -> bool {
     let is_failover = matches!(change, AvailabilityChange::MoveVm { .. });
     let at = E::wall_clock();

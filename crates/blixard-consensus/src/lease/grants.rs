@@ -20,8 +20,9 @@ use crate::machine::{Machine, OpenRaft};
 use crate::wire::Forwarded;
 use crate::{ANSWER_TIMEOUT, RETRY_WAIT, Raft};
 
-/// Longest time between two decisions of the leader, and between two checks of another node's own role.
+/// Longest time between two decisions of the leader.
 const DECIDE_EVERY: Duration = Duration::from_millis(500);
+/// Longest time between two checks of a follower whether it has become the leader.
 const FOLLOWER_TICK: Duration = Duration::from_secs(5);
 /// Shortest time between two checks of a state without leases.
 const IDLE_WAIT: Duration = Duration::from_millis(100);
@@ -36,7 +37,7 @@ pub(crate) struct Grants<E: Environment> {
     machine: Machine<E>,
     detector: FailureDetector,
     election_max: Duration,
-    /// Zero of the times that the grantor gets.
+    /// Instant from which the milliseconds that the grantor gets are counted.
     origin: Instant,
     grantor: Arc<Mutex<Grantor>>,
     /// Signals a request that needs a write.
@@ -82,7 +83,8 @@ impl<E: Environment> Grants<E> {
     /// then. Returns the term.
     async fn confirm<T>(&self) -> Result<u64, Forwarded<T>> {
         let limit = E::stretched(self.election_max * CONFIRM_ELECTIONS);
-        // A lease of the leader would rely on the clocks of the other voters, which a transfer of leadership ignores.
+        // Do not use openraft's leader lease in place of a heartbeat. It relies on the other voters waiting for their
+        // timeouts, and they do not wait after a transfer of leadership.
         let option = LinearizerOption::new(Some(Duration::ZERO), false);
         let confirmed = async {
             let read = self.raft.get_read_linearizer(
@@ -103,7 +105,7 @@ impl<E: Environment> Grants<E> {
             .map_err(Forwarded::NotLeader)
     }
 
-    /// Runs a decision of the grantor in a confirmed term. Returns none if a later term has begun.
+    /// Runs a decision of the grantor in a confirmed term. Returns `None` if a later term has begun.
     fn decide<T>(
         &self,
         term: u64,
@@ -139,13 +141,16 @@ impl<E: Environment> Grants<E> {
                 (arrived_ms, now_ms),
             )
         });
+        // The node got less than it asked for, or nothing. Wake `fence_nodes`, which may have to change its lease in
+        // the log.
         if granted.flatten() != Some(request.length_ms) {
             self.needs_write.notify_one();
         }
         Forwarded::Done(granted.flatten())
     }
 
-    /// Writes a change in the term of its decision, or never. A proposal would be forwarded to the next leader.
+    /// Writes a change only in the term in which it was decided. This bypasses `Raft::propose`, which would forward the
+    /// change to the next leader.
     async fn write(&self, me: NodeId, term: u64, change: AvailabilityChange) {
         if let AvailabilityChange::SetHolder {
             node, holder: None, ..
@@ -191,7 +196,8 @@ pub async fn fence_nodes<E: Environment>(raft: Raft<E>) {
                 !state.fenced_nodes().is_empty(),
             )
         });
-        // A lease has to outlast the loss of a leader, an election and a request.
+        // A lease has to outlast the detection of a lost leader, an election and a request. So the detection may take a
+        // third of it.
         raft.detector.limit_silence(
             has_protections.then(|| Duration::from_millis(grants.usual_length_ms() / 3)),
         );

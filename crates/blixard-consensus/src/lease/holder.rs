@@ -48,7 +48,8 @@ pub async fn request<E: Environment>(raft: &Raft<E>, wanted: LeaseRequest) -> Op
 pub async fn hold<E: Environment>(raft: Raft<E>, host: impl LeaseHost) {
     // The last permit, with its lease epoch.
     let last = Mutex::new(None::<(u64, Permit)>);
-    // Gives the guards a permit for the later of a new grant and the last one, with the VMs that it covers now.
+    // Gives the guards a permit for the later of a new grant and the last one, with the VMs that it covers now. A grant
+    // is a lease epoch and its end on the host's clock.
     let publish = |grant: Option<(u64, u64)>| {
         let mut last = last.lock();
         let before = last.as_ref().map(|(epoch, permit)| (*epoch, permit.end_ms));
@@ -65,7 +66,7 @@ pub async fn hold<E: Environment>(raft: Raft<E>, host: impl LeaseHost) {
         }
     };
 
-    // A VM that arrives starts without a wait for the next grant.
+    // Publish the permit again when the state changes, so that a VM that arrives here need not wait for the next grant.
     let follow_state = async {
         let mut applied = raft.watch();
         loop {
@@ -83,6 +84,7 @@ async fn renew<E: Environment>(
     publish: &(impl Fn(Option<(u64, u64)>) + Sync),
 ) {
     let mut applied = raft.watch();
+    // Last time at which the node needed a lease.
     let mut needed_ms = host.now_ms();
     let mut waiting = FuturesUnordered::new();
     loop {
@@ -119,6 +121,7 @@ async fn renew<E: Environment>(
             let left = Duration::from_millis(left_ms);
             match E::timeout(left, waiting.next()).await {
                 Ok(Some(Some(grant))) => publish(Some(grant)),
+                // The request was refused or lost, and no other is under way: retry sooner.
                 Ok(Some(None)) if waiting.is_empty() => {
                     next_ms = next_ms.min(host.now_ms() + RETRY_WAIT_MS);
                 }

@@ -43,6 +43,7 @@ impl<E: Environment> LogRequests<E> {
         result.recv().await.unwrap_or(Ok(()))
     }
 
+    /// Saves the commit mark. An append without entries writes only the mark.
     async fn save(&self) -> io::Result<()> {
         self.write(Change::Append(Vec::new())).await
     }

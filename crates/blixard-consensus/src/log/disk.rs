@@ -69,7 +69,7 @@ pub(super) struct Disk {
     db: Database,
     path: PathBuf,
     journal_file: Box<dyn StorageBackend>,
-    /// Size that a new journal gets. None after an attempt to create one.
+    /// Size that a new journal gets. `None` after the first attempt to create the journal, so that there is no second.
     journal_bytes: Option<u64>,
     journal: Option<Journal>,
     /// Records since the last checkpoint.
@@ -198,7 +198,8 @@ impl Disk {
         for change in changes {
             if let Change::Erase(receiver) = change {
                 let erased = self.erase();
-                // After a power loss, the old file must not come back without the entries that follow.
+                // Make the rename durable. Otherwise a power loss could bring back the old database, which lacks the
+                // entries that are written from now on.
                 sync_folder(&self.path)?;
                 // The receiver may have stopped waiting.
                 let _ = receiver.send(erased);
@@ -258,7 +259,8 @@ impl Disk {
             .map_err(|error| storage_error(&self.path, "write", error))
     }
 
-    /// Writes the records and then the changes to the database. Without `committed`, the last record has the mark.
+    /// Writes the journal's records and then the changes to the database. `committed` is the commit mark to save. If it
+    /// is `None`, the mark of the last record is saved, if there is a record.
     fn checkpoint(
         &mut self,
         changes: &[&Change],

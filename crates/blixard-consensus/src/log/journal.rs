@@ -6,9 +6,10 @@
 //! sector   512 bytes: checksum (8), number of the record (8), its length (4), position in it (4), content
 //! ```
 //!
-//! A disk writes a sector whole or not at all, and each sector of the file is valid from the start. So a write that was
-//! cut short leaves a sector with a lower number in its record. A record without one was written completely, and may
-//! have been acknowledged: an invalid sector in it is damage.
+//! A disk writes a sector whole or not at all, and the file is filled with valid sectors when it is created. So a write
+//! that was cut short leaves an old sector, with a lower record number, in the space of its record. A record without
+//! such a sector was written completely, and may have been acknowledged. An invalid sector in such a record is
+//! therefore damage.
 
 use std::fs::File;
 use std::io;
@@ -212,7 +213,7 @@ impl Journal {
         Ok(true)
     }
 
-    /// Returns the start that holds after [`Self::restart`].
+    /// Returns the `JournalStart` that the database has to store before [`Self::restart`].
     pub(super) fn next_start(&self) -> JournalStart {
         JournalStart {
             bytes: self.bytes,
