@@ -32,7 +32,8 @@ pub fn in_form_of_point(login: PointLogin, vm: VmId) -> PointLogin {
     PointLogin::new(login.trusted.with_key_of_vm(own_key), login.is_exclusive)
 }
 
-/// Returns the authority of a point as the cluster's current secret, if it follows from that.
+/// Converts the authority that a point stores back. If its key derives from the cluster's current secret, returns that
+/// secret. Otherwise returns the stored authority.
 pub fn from_point(state: &State, vm: VmId, stored: PointLogin) -> PointLogin {
     let mut trusted = stored.trusted;
     if let Some(current) = state.current_login()

@@ -86,7 +86,7 @@ impl NodePools {
         {
             Some(Some(reason)) => Err(io::Error::other(reason)),
             Some(None) => pools::exists(path),
-            // An admin has given the pool up.
+            // The state no longer has the pool: an admin has removed it. A file that cannot be reached counts as gone.
             None => Ok(pools::exists(path).unwrap_or(false)),
         }
     }

@@ -1,7 +1,10 @@
 //! Reads and writes the stamps of this node's disks. `blixard_core::copies` decides what they are. Calls block.
 //!
-//! A stamp never makes its copy look newer than it is: a disk is flushed before its stamp is closed, and gets the position
-//! after a point only when that point is fixed. No write of a guest waits for a stamp.
+//! A stamp is open while a guest may write to its disk, and closed otherwise. An "own disk" is a disk itself, as
+//! opposed to a replica of it.
+//!
+//! A stamp never makes its copy look newer than it is: a disk is flushed before its stamp is closed, and gets the
+//! position after a point only when the content of that point is fixed. No write of a guest waits for a stamp.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -42,11 +45,12 @@ pub struct StampLock {
     disks: Vec<DiskId>,
 }
 
-/// Point that is about to be taken of own disks. No other point and no start comes between its stamps and its instant.
+/// Point that is about to be taken of own disks. It holds their lock until the point is fixed, so that no other point
+/// and no start of a guest changes their stamps in between.
 pub struct PendingPoint {
     /// Stamps of the point.
     pub stamps: Vec<Stamp>,
-    /// Files that the open disks get once the point is fixed.
+    /// Stamp files that the open disks get once the point is fixed.
     later: Vec<StampFile>,
     lock: Option<StampLock>,
 }
@@ -60,7 +64,7 @@ pub fn occasion(branch: BranchId) -> Occasion {
     }
 }
 
-/// Reads a file. A damaged one counts as none, so that its disk counts as unknown.
+/// Decodes a stamp file. Returns `None` for a damaged file, so that its disk counts as unknown.
 fn decode(json: Option<Vec<u8>>) -> Option<StampFile> {
     serde_json::from_slice(&json?).ok()
 }
@@ -68,7 +72,8 @@ fn decode(json: Option<Vec<u8>>) -> Option<StampFile> {
 /// Reads the stamps of the disk in a folder. Fails while its pool is unavailable.
 pub fn read_in(pools: &NodePools, folder: &Path) -> io::Result<FoundStamps> {
     let mut found = FoundStamps::default();
-    // The note is written last, so it is read first.
+    // The note is a second copy of the stamp, which stays in the data directory when the disk is in a pool. It is
+    // written after the stamp and read before it, so a concurrent write never makes the stamp look older.
     let note = decode(stamp_file::read_note(folder)?);
     if pools.exists(&folder.join(DISK_FILE))? {
         found.noted = note.map(|file| file.stamp);
@@ -141,7 +146,8 @@ impl Stamps {
         }
     }
 
-    /// Gives an own disk the stamp for its present use. Returns its report, unless the disk has no file.
+    /// Gives an own disk the stamp for its present use, and returns the report for the cluster. Returns `None` if the
+    /// disk has no file, is not on this node or is being replaced, or if the cluster has no stamps yet.
     pub fn update(&self, disk: DiskId) -> io::Result<Option<StampReport>> {
         let _lock = self.lock(&[disk]);
         let Inner { me, raft, .. } = &*self.inner;

@@ -12,13 +12,15 @@ const NO_IMAGE: &str = "the node is fetching the VM's image";
 const NOT_HERE: &str = "the VM is not on this node";
 
 impl Agent {
-    /// Describes a VM of this node over its complete image. The error says what the caller has to wait for.
+    /// Describes a VM of this node, with the complete files of its image. The error says what the caller has to wait
+    /// for.
     pub async fn describe_disks(&self, id: VmId) -> Result<Launch, &'static str> {
         let image = self.image_of(id).ok_or(NOT_HERE)?;
         self.describe_disks_on(id, image).await
     }
 
-    /// Describes a VM of this node whose root disk lies on an image which the VM may not have yet.
+    /// Describes a VM of this node with `image` as the base of its root disk. That need not be the image that the state
+    /// has for the VM.
     pub async fn describe_disks_on(
         &self,
         id: VmId,
@@ -79,7 +81,8 @@ impl Agent {
         files.map_err(|_| NO_IMAGE)
     }
 
-    /// The guest may still write to a volume that is being detached, so the launch has those too.
+    /// Describes a VM with all its ready volumes. That includes volumes that are being detached, because the guest may
+    /// still write to them.
     fn describe_with_all_volumes(
         &self,
         id: VmId,
@@ -94,7 +97,8 @@ impl Agent {
         })
     }
 
-    /// Returns the image below a disk, which need not be on this node. Only the own disk of a VM can have one.
+    /// Returns the base image of a disk. The disk need not be on this node. Returns `None` for a volume: only the root
+    /// disk of a VM can have a base.
     pub async fn base_of(&self, disk: DiskId) -> Result<Option<BaseDisk>, &'static str> {
         match self.image_of(disk.owning_vm()) {
             Some(image) => self.base_on(disk.owning_vm(), image).await,
@@ -102,7 +106,8 @@ impl Agent {
         }
     }
 
-    /// Returns the image below a copy of a VM's own disk that lies on an earlier or later image.
+    /// Returns `image` as the base for a copy of a VM's root disk. The VM itself may have an earlier or later image.
+    /// Returns `None` if the root disk has no base, as for a VM that was installed from a CD.
     pub async fn base_on(
         &self,
         id: VmId,
@@ -121,7 +126,8 @@ impl Agent {
         Ok(self.complete_files(id, image).await?.disk)
     }
 
-    /// Marks the disks of a VM as open, before its guest gets them. Fails if one of them is an old copy.
+    /// Opens the stamps of a VM's disks before its guest gets them: an open stamp says that a guest may have written to
+    /// the disk. Fails if a disk is an outdated copy.
     pub(super) async fn open_stamps(&self, vm: VmId) -> anyhow::Result<()> {
         let disks = self.inner.raft.read(|state| state.disks_of_guest(vm));
         self.open_stamps_of(vm, disks).await
@@ -136,8 +142,8 @@ impl Agent {
         let stamps = self.inner.stamps.clone();
         let opened = tasks::blocking(move || stamps.open(&disks)).await??;
 
-        // An unprotected guest starts even without a majority. The cluster must learn of the start of a protected
-        // guest, because it takes a closed stamp as proof that a failover loses nothing.
+        // A guest without HA starts even without a majority. The cluster must learn of the start of a guest with HA,
+        // because the cluster takes a closed stamp as proof that a failover loses nothing.
         if !raft.read(|state| state.availability.protections.contains_key(&vm)) {
             return Ok(());
         }
@@ -162,7 +168,8 @@ impl Agent {
         };
     }
 
-    /// Returns true if a step for a VM would have to wait while its stopped disk is open.
+    /// Returns true while the agent launches, kills or removes a VM. Such a step would have to wait for other work that
+    /// has the stopped VM's disk open.
     pub fn needs_disk(&self, vm: VmId) -> bool {
         let kind = self.agent_state().steps.get(&vm).map(|step| step.kind);
         matches!(

@@ -82,7 +82,8 @@ fn missing_bytes(transfers: &[TransferStatus]) -> u64 {
     each.fold(0, u64::saturating_add)
 }
 
-/// Returns the disk space that some transfers still need, without each transfer that would exceed a limit.
+/// Returns the disk space that some transfers still need. Adds them up in order, and skips each transfer that would
+/// raise the sum above `limit_bytes`.
 fn missing_bytes_within(transfers: &[TransferStatus], limit_bytes: u64) -> u64 {
     let mut total_bytes: u64 = 0;
     for status in transfers {
@@ -194,6 +195,7 @@ impl Agent {
     /// Fails when no other image may be evicted, or when the cluster has no leader to ask.
     pub async fn free_space(&self, needed_bytes: u64) -> Result<(), FreeSpaceError> {
         let _lock = self.inner.freeing_space.lock().await;
+        // Images whose release this call has already tried. Each is tried only once.
         let mut refused = BTreeSet::new();
         let mut has_collected = false;
         loop {
@@ -219,7 +221,7 @@ impl Agent {
             let next = candidates
                 .find(|cached| cached.eviction.is_ok() && !refused.contains(&cached.image));
             let image = match next {
-                // A stray VM may use any image.
+                // A VM on this host that the state does not know may use any image.
                 Some(cached) if !self.agent_state().has_strays => cached.image,
                 _ => return Err(no_room.into()),
             };
@@ -230,7 +232,7 @@ impl Agent {
 
     async fn make_room_in_trash(&self, needed_bytes: u64) {
         let trash = self.inner.trash.clone();
-        // The task of the trash meets the same failure, and logs it.
+        // The error is ignored: the background task of the trash gets the same error, and logs it.
         let _ = blixard_runtime::tasks::blocking(move || trash.make_room(None, needed_bytes)).await;
     }
 
@@ -303,8 +305,8 @@ impl Agent {
         Ok(())
     }
 
-    /// Marks an image as being evicted, so that no VM is launched from it. Returns none when a launch from it is in
-    /// progress, or when it is marked already.
+    /// Marks an image as being evicted, so that no VM is launched from it. Returns `None` when a launch from the image
+    /// is in progress, or when the image is marked already.
     fn start_eviction(&self, image: ImageId) -> Option<EvictionGuard> {
         self.inner.raft.read(|state| {
             let mut agent_state = self.agent_state();

@@ -17,7 +17,8 @@ use super::Agent;
 /// Interval at which the devices are checked, while the host has named ones.
 const CHECK_EVERY: Duration = Duration::from_secs(1);
 
-/// Interval without them. A guest may still have a PCI device whose name was removed.
+/// Interval of the checks while the host has no named devices. A guest may still have a PCI device whose name was
+/// removed.
 const IDLE_CHECK_EVERY: Duration = Duration::from_secs(60);
 
 /// Interval at which a guest is offered a USB device that it could not get.
@@ -88,7 +89,7 @@ fn used_usb_devices(named: &[NamedDevice]) -> Vec<(DeviceDefinition, VmId)> {
     used
 }
 
-/// Returns the problems of all named devices, unless the cluster knows exactly these. It blocks.
+/// Returns the problems of all named devices, or `None` if the state already has exactly these problems. Blocks.
 fn changed_problems(
     driver: &dyn VmDriver,
     named: &[NamedDevice],
@@ -151,11 +152,12 @@ impl Agent {
     pub async fn watch_devices(self) {
         let raft = &self.inner.raft;
         let me = self.inner.me;
-        // An older state would take devices from guests that have them.
+        // Catch up with the cluster first. With an outdated state, this loop would take devices away from their guests.
         while raft.barrier().await.is_err() {
             tokio::time::sleep(CHECK_EVERY).await;
         }
 
+        // The assignments of USB devices to VMs, and the host's USB devices, when the guests last got their devices.
         let mut plugged = (Vec::new(), Vec::new());
         let mut plugged_at = Instant::now();
         let mut last_failure = None;
@@ -194,7 +196,8 @@ impl Agent {
         }
     }
 
-    /// A device stays with VFIO between two boots of its guest, or the host would find the guest's disks on it.
+    /// Gives the PCI devices that no VM uses back to the host. A device stays with VFIO between two boots of its guest,
+    /// because the host would otherwise find the guest's disks on it.
     async fn return_pci_devices(&self, named: &[NamedDevice]) -> std::io::Result<()> {
         let used = named.iter().filter(|named| named.user.is_some());
         let kept: BTreeSet<PciAddress> = used

@@ -16,8 +16,8 @@ use blixard_runtime::metrics::{observe, outcome};
 use blixard_runtime::trace;
 use blixard_runtime::{clock, tasks};
 
-/// Time before a VM gets the same step again. The last attempt failed, or the host's full disk did not record its
-/// effect.
+/// Time before a VM gets the same step again. A plan repeats a step when the last attempt has failed, or when the
+/// host's disk was too full to record its effect.
 const STEP_RETRY_WAIT: Duration = Duration::from_secs(5);
 
 /// Most reports in one request to the leader.
@@ -44,6 +44,7 @@ fn metric_label(kind: AgentStepKind) -> &'static str {
 
 /// Returns true if the same launch may succeed later: the host was slow, or lacked memory, space or a port.
 fn is_transient(error: &anyhow::Error) -> bool {
+    // `Stamps::open` reports an outdated disk as `InvalidData`.
     let has_old_disk = error
         .downcast_ref::<std::io::Error>()
         .is_some_and(|error| error.kind() == std::io::ErrorKind::InvalidData);
@@ -164,7 +165,7 @@ impl Agent {
             };
             agent.end_step(vm, step, result);
             match kind {
-                // The server of the guest's image can end too.
+                // A settled guest no longer needs the NBD server of its image. Only a full round stops that server.
                 AgentStepKind::Settle => agent.wake(),
                 _ => agent.wake_for([vm]),
             }
@@ -373,7 +374,8 @@ impl Agent {
                 }
             }
             drop(lock);
-            // Each round has noted the subjects of its reports for the next one.
+            // Start another round, for the reports that were skipped meanwhile. The list can be empty, because
+            // `carry_out` has already noted the subject of each planned report for the next round.
             agent.wake_for([]);
         });
     }

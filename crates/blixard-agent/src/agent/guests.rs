@@ -18,7 +18,8 @@ use super::Agent;
 use super::launch::{disk_bytes, listed_volumes, port_forwards};
 use blixard_runtime::clock;
 
-/// Time between two visits of a guest whose first boot may still be in progress.
+/// Time between two visits of a guest whose first boot may still be in progress. A visit applies the VM's spec to the
+/// guest, and queries the agent in the guest.
 const VISIT_EVERY_AT_FIRST: Duration = Duration::from_secs(2);
 /// Longest time of such visits. A guest without an agent never reports the end of its first boot.
 const FIRST_BOOT_MAX: Duration = Duration::from_secs(300);
@@ -26,9 +27,10 @@ const FIRST_BOOT_MAX: Duration = Duration::from_secs(300);
 const VISIT_EVERY: Duration = Duration::from_secs(60);
 /// Time between the visits of a container with a health check.
 const VISIT_EVERY_WITH_CHECK: Duration = Duration::from_secs(5);
-/// Time without an answer after which such a container is unhealthy. Its agent refuses while a point is made.
+/// Time without an answer after which a container with a health check is unhealthy. Short gaps are normal: the guest's
+/// agent refuses requests while a point of its disks is taken.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// Time after which a guest that had all that its VM wants is checked for that again.
+/// Time after which the spec is applied again to a guest that already matched its VM's spec.
 const CHECK_EVERY: Duration = Duration::from_secs(600);
 /// Least time between two rounds, so that a burst of changes causes only a few.
 const ROUND_WAIT_MIN: Duration = Duration::from_millis(250);
@@ -47,7 +49,7 @@ struct Wanted {
 }
 
 impl Wanted {
-    /// Returns none unless the guest of the VM runs.
+    /// Returns `None` unless the guest of the VM runs.
     fn of(state: &State, vm: &Vm) -> Option<Self> {
         let observed = vm.observed.as_ref()?;
         if observed.phase != Phase::Running {
@@ -70,9 +72,11 @@ struct Visits {
     wanted: Wanted,
     first: Instant,
     next: Instant,
-    /// Last time at which the guest was found to have all that is wanted.
+    /// Time at which the guest was last brought in line with `wanted`; `None` before that, or if the last attempt
+    /// failed.
     complete_at: Option<Instant>,
-    /// True when the guest did not take new hardware. Each further attempt would wait for it as long.
+    /// True if the guest did not accept added vCPUs or memory. That is not retried, because each attempt would wait for
+    /// the guest just as long.
     has_refused_size: bool,
     /// True if the cluster has the report on the run, and the guest cannot change it.
     has_final_run_report: bool,
@@ -80,7 +84,7 @@ struct Visits {
     health_seen_at: Option<Instant>,
 }
 
-/// Schedules a visit of each guest that is new, or of which its VM wants something else.
+/// Schedules an immediate visit of each guest that is new or whose `Wanted` has changed, and forgets ended guests.
 fn update(schedule: &mut BTreeMap<VmId, Visits>, running: BTreeMap<VmId, Wanted>) {
     schedule.retain(|vm, visits| running.get(vm) == Some(&visits.wanted));
     let now = Instant::now();
@@ -102,7 +106,8 @@ impl Agent {
     pub async fn watch_guests(self) {
         let mut applied = self.inner.raft.watch();
         let mut schedule: BTreeMap<VmId, Visits> = BTreeMap::new();
-        // An older replica would take back changes that a guest already has.
+        // Catch up with the cluster first. With an outdated state, this loop would undo changes that a guest already
+        // has.
         while self.inner.raft.barrier().await.is_err() {
             tokio::time::sleep(ROUND_WAIT_MIN).await;
         }
@@ -154,7 +159,8 @@ impl Agent {
         adjusted
     }
 
-    /// Reports the health that a guest has given, or its long silence.
+    /// Reports the result of a health check that a guest has given. After `SILENCE_MAX` without a result, reports the
+    /// guest as unhealthy.
     async fn follow_health(&self, vm: VmId, given: Option<WorkloadHealth>, visits: &mut Visits) {
         if let Some(health) = given {
             visits.health_seen_at = Some(Instant::now());
@@ -176,7 +182,7 @@ impl Agent {
     }
 
     async fn visit(&self, vm: VmId, visits: &mut Visits) {
-        // Most visits are only for the guest's agent.
+        // Most visits find the guest up to date, and only query the guest's agent.
         let is_complete = visits
             .complete_at
             .is_some_and(|at| at.elapsed() < CHECK_EVERY);
@@ -199,15 +205,17 @@ impl Agent {
         self.follow_health(vm, health, visits).await;
         let report = facts.map(report_of);
 
-        // A guest that has outlived a restart of its node does not boot again.
+        // Count from the start of the run, not only from the first visit: a guest that has outlived a restart of its
+        // node does not boot again.
         let has_run_for =
             Duration::from_millis(clock::now().since_ms(visits.wanted.observed.since));
         let is_done = report.as_ref().is_some_and(has_finished_cloud_init)
             || health.is_some_and(|health| health != WorkloadHealth::Starting)
             || has_run_for.max(visits.first.elapsed()) > FIRST_BOOT_MAX;
+        // True if the frequent visits of the first minutes are no longer needed.
         let is_slow = match adjusted {
             Err(GuestError::Unsupported) => true,
-            // A volume may still be open for the point of a replica.
+            // Retry soon at first: a volume may still be open because a point is being taken for a replica.
             Err(_) => visits.first.elapsed() > FIRST_BOOT_MAX,
             Ok(()) => is_done,
         };
@@ -241,8 +249,8 @@ impl Agent {
         }
     }
 
-    /// Gives a running guest the ports, the disks, their limits, the CDs and the USB devices that the replica has for
-    /// its VM.
+    /// Gives a running guest the ports, the disks, their limits, the CDs and the USB devices that the state has for its
+    /// VM.
     pub async fn adjust(&self, vm: VmId) -> Result<(), GuestError> {
         let devices = self.inner.raft.read(|state| {
             let definition = state.definition(state.vms.get(&vm)?);
@@ -270,7 +278,7 @@ impl Agent {
         results.into_iter().collect()
     }
 
-    /// Gives a running guest the vCPUs and memory that the replica has for its VM. They are already reserved.
+    /// Gives a running guest the vCPUs and memory that the state has for its VM. They are already reserved.
     pub async fn grow(&self, vm: VmId) -> Result<(), GuestError> {
         let size = self
             .inner
@@ -287,7 +295,7 @@ impl Agent {
             .await
     }
 
-    /// Returns false if the guest has ended. The replica learns that later.
+    /// Returns false if the guest has ended. Asks the driver, because the replicated state shows the end only later.
     pub async fn is_running(&self, vm: VmId) -> bool {
         // Only the guard of a running guest has a console.
         let console = self

@@ -131,7 +131,7 @@ fn serve_lazily(
     })
 }
 
-/// Describes a run of a VM. Returns none if the state no longer has the VM.
+/// Describes a run of a VM. Returns `None` if the state no longer has the VM, or a LAN that the VM uses.
 pub(super) fn describe(
     state: &State,
     id: VmId,
@@ -153,6 +153,7 @@ pub(super) fn describe(
         disk.may_create = !state.is_disk_made(id);
         disk.pool = pools::folder_for(state, DiskId::of_vm(id));
     }
+    // `launch_of` has added only the main card. Insert the cards on LANs around it, in the order of the definition.
     for (index, card) in definition.network_cards.iter().enumerate() {
         let Some(name) = card.lan() else { continue };
         let defined = state.lan(name).ok()?;
@@ -191,7 +192,7 @@ pub(super) fn listed_volumes(state: &State, vm: VmId) -> Vec<hypervisor::Volume>
         .ready_volumes(vm)
         .filter(|(_, volume)| !state.is_detaching(volume))
         .collect();
-    // A guest names its disks in this order.
+    // Sort as in the definition, because a guest names its disks in the order in which it gets them.
     let listed = state
         .vms
         .get(&vm)

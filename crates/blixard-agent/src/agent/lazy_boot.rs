@@ -14,7 +14,8 @@ use blixard_runtime::tasks::{TaskGuard, spawn_tied};
 
 /// Interval at which the data for a boot is checked. It is short, because a user may be waiting for the VM.
 const BOOT_CHECK_EVERY: Duration = Duration::from_millis(50);
-/// Time before a failed check is repeated. Each check hashes the parts that could not be sealed.
+/// Time before a failed check is repeated. It is long, because each check hashes again the parts that the blob store
+/// could not seal (flush and make read-only).
 const BOOT_CHECK_RETRY_WAIT: Duration = Duration::from_secs(5);
 /// Time before a failed switch of a guest to its image file is repeated. Meanwhile the guest continues to read from the
 /// server.
@@ -45,7 +46,7 @@ fn booted_lazily(state: &State, me: NodeId, image: ImageId) -> Option<&Manifest>
     is_booted.then_some(manifest)
 }
 
-/// Returns the time until the data for a boot is checked again; none if the last check found all of it.
+/// Returns the time until the data for a boot is checked again; `None` if the last check found all of it.
 fn next_check(is_bootable: Result<bool, BlobError>) -> Option<Duration> {
     match is_bootable {
         Ok(true) => None,

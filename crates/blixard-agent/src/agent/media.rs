@@ -34,7 +34,8 @@ impl Agent {
         })
     }
 
-    /// Returns the file in each drive that a VM lists. With `implied`, that includes the drive of an installer.
+    /// Returns the file in each CD drive that a VM lists; `None` for an empty drive. With `implied`, a VM that boots
+    /// from a CD image and lists no drives gets one drive with that image.
     pub(super) async fn cds(
         &self,
         vm: VmId,

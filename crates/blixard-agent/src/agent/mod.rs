@@ -116,7 +116,8 @@ struct AgentState {
     /// True when VMs exist here that the replicated state does not know. Their images are unknown, so no image can be
     /// evicted.
     has_strays: bool,
-    /// VMs with files here that were not placed here at the last round.
+    /// VMs whose folder on this host did not belong to their placement at the last round, each with the epoch of the
+    /// folder.
     stray_vms: Vec<(VmId, u64)>,
     /// VMs whose promotion keeps failing, with the reason.
     promotion_failures: BTreeMap<VmId, String>,
@@ -124,6 +125,7 @@ struct AgentState {
     cache_checked_at: Option<Instant>,
     /// Last verification of each image.
     verifications: BTreeMap<ImageId, Verification>,
+    /// Images that are known to be complete on this host. An observation does not check their files again.
     complete: BTreeSet<ImageId>,
     /// Partial images that were not being fetched at the last observation.
     partial: BTreeSet<ImageId>,
@@ -224,7 +226,8 @@ impl Agent {
         }
     }
 
-    /// Locks the work in progress. Code that also reads the replicated state begins that read first.
+    /// Locks the work in progress. Lock order: code that also needs the replicated state calls `raft.read` first, and
+    /// takes this lock inside of that call.
     fn agent_state(&self) -> parking_lot::MutexGuard<'_, AgentState> {
         self.inner.agent_state.lock()
     }
@@ -357,6 +360,7 @@ impl Agent {
             .await
     }
 
+    /// Calls the driver on a thread of the blocking pool. A panic of the call continues in the caller.
     async fn blocking<T: Send + 'static>(
         &self,
         call: impl FnOnce(&dyn VmDriver) -> T + Send + 'static,

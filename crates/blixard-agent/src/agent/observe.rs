@@ -20,13 +20,13 @@ pub(super) struct LaunchFailure {
     pub(super) restarts: u32,
     pub(super) reason: String,
     pub(super) at: UnixMs,
-    /// Number of launches in a row that have failed for a reason of the host; none if this one cannot ever succeed.
+    /// Number of launches in a row that have failed for a reason of the host; `None` if this launch can never succeed.
     pub(super) host_failures: Option<u32>,
 }
 
 impl LaunchFailure {
-    /// Returns true if the VM's state on this host is newer than the failure. The restarts do not show that: they are
-    /// reset after a guest has run for long.
+    /// Returns true if the VM's state on this host is newer than the failure. The numbers of restarts are not compared,
+    /// because that counter is reset after a guest has run for long.
     fn is_outdated(&self, found: &LocalVm) -> bool {
         let seen = (found.epoch, found.run);
         let failed = (self.epoch, self.run);
@@ -109,7 +109,7 @@ fn local_state(state: VmState, stopping_since: UnixMs) -> LocalVmState {
     }
 }
 
-/// Returns the purpose of a fetch as the plan's type; none for fetches that the plan does not control.
+/// Returns the purpose of a fetch as the plan's type; `None` for fetches that the plan does not control.
 fn need(wanted: Priority) -> Option<Need> {
     match wanted {
         Priority::Guest => Some(Need::Guest),
@@ -168,7 +168,8 @@ impl Agent {
         u64::try_from(self.inner.begun.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Describes the images, and the VMs that were looked for, without their ages.
+    /// Describes all images, and the VMs for which `was_looked_for` is true. The caller fills in how long each VM has
+    /// been in its state.
     async fn view_of(
         &self,
         found: Vec<WithHalt>,
@@ -294,7 +295,8 @@ impl Agent {
 
         let state = local_state(state, stopping_since);
         if matches!(state, LocalVmState::LaunchFailed { .. }) {
-            // The record has no cause. If this process made the launch, `view_of` corrects the number.
+            // The driver's record does not say whether the host caused the failure, so assume one failure of the host.
+            // If this process made the launch, `view_of` corrects the number.
             view.host_failures.insert(id, 1);
         }
         view.vms.insert(
@@ -328,7 +330,7 @@ impl Agent {
                 continue;
             }
             let found = match self.inner.transfers.status(image) {
-                // A request whose deadline has passed is no longer being fetched, so it reaches the last branch.
+                // A transfer whose deadline has passed is no longer fetching, so the last arm (`_`) handles it.
                 Some(status) if status.priority == Priority::Prefetch => {
                     self.refresh_sources(image, status.priority);
                     Some(LocalImage::Prefetching)

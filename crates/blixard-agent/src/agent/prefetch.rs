@@ -9,8 +9,9 @@ use crate::transfers::{FailureClass, Priority};
 impl Agent {
     /// Starts to prefetch an image. Without enough free space it declines and reports that to the cluster.
     pub(super) async fn prefetch(&self, image: ImageId) {
-        // The report in progress may be the refusal of this image. Without a leader that takes long, and the fetch
-        // would begin and fail again and again. The end of the report wakes the agent.
+        // Do nothing while a report is being proposed: it may be this node's refusal of this prefetch. Without a leader
+        // the proposal takes long, and the fetch would begin and fail again and again. The end of the report wakes the
+        // agent.
         if self.inner.reporting.try_lock().is_err() {
             return;
         }
@@ -89,6 +90,7 @@ impl Agent {
         has_refused
     }
 
+    /// Returns the report that this node has no space to prefetch an image.
     fn refusal(&self, image: ImageId) -> Change {
         Change::EndPrefetch {
             image,

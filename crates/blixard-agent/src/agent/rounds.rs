@@ -13,7 +13,8 @@ use super::Agent;
 
 /// Longest time between two rounds.
 const TICK: Duration = Duration::from_secs(5);
-/// Time between two full rounds, for each VM of the node. It is at least a tick, and at most the maximum.
+/// Time between two full rounds, for each VM of the node. The product is clamped between `TICK` and
+/// `FULL_ROUND_EVERY_MAX`.
 const FULL_ROUND_EVERY_PER_VM: Duration = Duration::from_millis(150);
 const FULL_ROUND_EVERY_MAX: Duration = Duration::from_secs(30);
 /// Time for which the thread that watches guests waits before it checks that the agent still exists.
@@ -30,7 +31,7 @@ pub(super) struct Changes {
 }
 
 impl Changes {
-    /// Adds a VM, or everything.
+    /// Adds a VM. `None` asks for a full round.
     fn add(&mut self, vm: Option<VmId>) {
         match vm {
             Some(vm) => {
@@ -94,8 +95,9 @@ impl Agent {
                 full_round_due = self.due(None);
             }
 
-            // While the state changes without a pause, rounds take at most a third of the time. A round that has waited
-            // for something else than its VMs does not delay the next.
+            // Pause for the shorter of two times. With twice the round's duration, rounds take a third of the time
+            // while the state changes constantly. `pause` caps that by the number of VMs, so a round that was slow for
+            // another reason does not delay the next round.
             let _ = tokio::time::timeout(
                 ROUND_WAIT_MIN.max(begun.elapsed() * 2),
                 self.pause(ROUND_WAIT_MIN),
@@ -111,7 +113,8 @@ impl Agent {
         }
     }
 
-    /// Returns what has changed on this host, and for it in the log after an index. Advances that index.
+    /// Returns the changes that this host has noted, and the VMs of this host that the log has changed after
+    /// `seen_index`. Advances `seen_index`.
     fn take_changes(&self, seen_index: &mut u64) -> Changes {
         let (index, changed) = self.inner.raft.changed_vms(*seen_index);
         *seen_index = index;
@@ -150,7 +153,7 @@ impl Agent {
         Ok(())
     }
 
-    /// Plans for some VMs. Returns none if that needs a full round.
+    /// Plans for some VMs. Returns `None` if that needs a full round.
     async fn plan_for(&self, vms: &BTreeSet<VmId>) -> anyhow::Result<Option<Plan>> {
         if vms.is_empty() {
             return Ok(Some(Plan::default()));

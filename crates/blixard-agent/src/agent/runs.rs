@@ -1,4 +1,5 @@
-//! Completes the launch of a guest that starts on this host or migrates to it, and suspends guests.
+//! Adds the parts that depend on this host to the launch of a guest that starts here or migrates here. Also reports on
+//! runs, and suspends guests.
 
 use std::time::Duration;
 
@@ -97,7 +98,8 @@ impl Agent {
         Ok(launch)
     }
 
-    /// Waits until the state has this host's CPU. Without it, `cluster` would mean `host`.
+    /// Waits until the state has this host's CPU. Before that, a VM with the CPU model `cluster` would get the host's
+    /// own CPU instead of a model that all nodes share.
     async fn await_own_hypervisor(&self) -> anyhow::Result<()> {
         let known = self.await_state(|state| knows_cpu_of(state, self.inner.me));
         tokio::time::timeout(FIRST_REPORT_TIMEOUT, known)
@@ -111,13 +113,13 @@ impl Agent {
         read.await.ok()
     }
 
-    /// Tells the cluster what a guest has got from this host, unless the cluster knows. Returns true if it knew, and
-    /// the guest cannot change the report.
+    /// Tells the cluster what a guest has got from this host, unless the state already has that report. Returns true if
+    /// no further report is needed: the state already had it, and it cannot change during this run.
     pub(super) async fn report_run(&self, id: VmId) -> bool {
         let Some(mut report) = self.run_report(id).await else {
             return false;
         };
-        // A guest writes its UEFI variables.
+        // The report of a UEFI guest is never final: the size of its variables changes when the guest writes them.
         let is_final = report.uefi_bytes.is_none();
         let (is_known, has_reports) = self.inner.raft.read(|state| {
             let known = state.runs.reports.get(&id).cloned().unwrap_or_default();
@@ -176,7 +178,7 @@ impl Agent {
         found.await.is_some_and(|found| found.run > suspended_run)
     }
 
-    /// Saves a guest, or tells the cluster why it runs on.
+    /// Suspends a guest to disk. If that fails, the guest keeps running, and the cluster is told why.
     pub(super) async fn suspend(&self, vm: VmId, run: u64) -> anyhow::Result<()> {
         tracing::info!(%vm, "suspending a vm");
         let saved = self.blocking(move |driver| driver.migrator().suspend(&vm.to_string()));

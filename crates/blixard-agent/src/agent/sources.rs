@@ -11,9 +11,10 @@ fn site_of(node: &Node) -> Option<&String> {
 }
 
 /// Returns the manifest of an image and the other nodes that share it: those that hold it, and those that are fetching
-/// it, which serve the parts that they already have. Returns none when the image is not in the catalog.
+/// it, which serve the parts that they already have. Returns `None` when the image is not in the catalog.
 ///
-/// The replicated state shows which nodes are fetching, because they follow it. So no node needs to announce that.
+/// No node needs to announce its fetches: a node fetches the images that the replicated state assigns to it, so the
+/// state shows which nodes are fetching.
 pub(super) fn sources(
     state: &State,
     me: NodeId,

@@ -110,7 +110,8 @@ impl Agent {
                     // are checked again.
                     self.agent_state().complete.clear();
                 }
-                // A part that was found damaged is incomplete afterwards.
+                // A part that an earlier verification found damaged is incomplete afterwards, so it counts as damaged
+                // again.
                 Err(BlobError::NotWhole(hash)) if was_damaged || self.has_only_copy(image) => {
                     parts.push(hash)
                 }

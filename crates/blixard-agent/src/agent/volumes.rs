@@ -46,7 +46,7 @@ impl Agent {
         plugged.await.and(refusal)
     }
 
-    /// Returns the paths at which a guest has mounted a volume, or none if it cannot tell.
+    /// Returns the paths at which a guest has mounted a volume, or `None` if the guest cannot tell.
     pub async fn mounts(
         &self,
         vm: VmId,
@@ -56,8 +56,8 @@ impl Agent {
             .await
     }
 
-    /// Takes a volume that is being detached from its guest, unless that may have it mounted and `is_forced` is false.
-    /// Returns true if no guest has it.
+    /// Unplugs a volume that is being detached. Unless `is_forced`, the volume stays while the guest may have it
+    /// mounted. Returns true if no guest has the volume any more.
     pub async fn release_volume(
         &self,
         vm: VmId,
@@ -76,7 +76,8 @@ impl Agent {
             }
         }
         let plugging = self.inner.plugging.clone().lock_owned().await;
-        // The guest may have got the volume since it was asked, but cannot have mounted it in that time.
+        // `plug_volumes` may have given the guest the volume since the check of its mounts, but the guest cannot have
+        // mounted it in that short time.
         let is_detaching = self.inner.raft.read(|state| {
             state
                 .storage

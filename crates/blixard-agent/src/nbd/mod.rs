@@ -54,7 +54,8 @@ pub fn remove_folder(path: &Path) -> io::Result<()> {
 /// Serves a file of this length on a socket in a folder, until the guard is dropped. Each user who can enter the folder
 /// can connect.
 ///
-/// `read` is called in the order of the requests, with a range of the file. It returns the bytes, or none for an error.
+/// `read` is called in the order of the requests, with a range of the file. It returns the bytes, or `None` for an
+/// error.
 ///
 /// # Errors
 /// When the socket cannot be created.

@@ -145,6 +145,7 @@ async fn negotiate(
                 export.extend(EXPORT_FLAGS.to_be_bytes());
                 reply_to_option(stream, option, OPTION_REPLY_INFO, &export).await?;
                 let mut sizes = INFO_BLOCK_SIZE.to_be_bytes().to_vec();
+                // Minimum, preferred and maximum block size.
                 for bytes in [1, 4096, READ_BYTES_MAX] {
                     sizes.extend(bytes.to_be_bytes());
                 }

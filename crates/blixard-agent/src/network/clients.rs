@@ -23,7 +23,7 @@ impl GuestNetwork {
         let mut clients = self.inner.clients.lock().await;
         clients.retain(|_, task| !task.is_finished());
         if let Some(earlier) = clients.remove(&key) {
-            // Its device has the same name as the next one.
+            // Wait until the earlier task has closed its tun device, because the new device gets the same name.
             earlier.abort();
             let _ = earlier.await;
         }
@@ -56,6 +56,7 @@ impl GuestNetwork {
         Ok(())
     }
 
+    /// Waits until a client is no longer an operator, or until the state no longer has `place` as its connection.
     async fn loses_place(&self, key: EndpointId, place: ConnectedClient) {
         let mut applied = self.inner.raft.watch();
         loop {

@@ -24,9 +24,10 @@ use tokio::task::{JoinHandle, JoinSet};
 
 use super::routes::{Flow, Routes};
 
-/// Streams to one node: this many groups of sources, with as many streams each. A guest's flood fills only its group.
+/// Number of groups of streams to one node, and also the number of streams in each group. The source address selects
+/// the group, and the flow selects the stream in it. So a guest's flood fills only the queues of its own group.
 const STREAMS_PER_GROUP: u64 = 16;
-/// Bytes that wait for one stream, and for all streams of this node.
+/// Most bytes that are queued for one stream, and (`QUEUES_BYTES`) for all streams of this node.
 const STREAM_QUEUE_BYTES: usize = 512 << 10;
 const QUEUES_BYTES: usize = 64 << 20;
 /// Memory of a queued packet beside its bytes.
@@ -57,6 +58,7 @@ struct Queue {
 
 struct Queued {
     frame: Bytes,
+    /// The frame's bytes in the limit of its stream and in the limit of all streams.
     _space: [OwnedSemaphorePermit; 2],
 }
 
@@ -174,6 +176,8 @@ impl Mesh {
                 Ok(Some(first)) => first,
                 Ok(None) => return Ok(stream.finish()?),
                 Err(_) => {
+                    // The stream is idle. Accept no more frames, send those that have just been queued, and then
+                    // finish.
                     queue.close();
                     continue;
                 }
@@ -255,7 +259,7 @@ impl Queue {
         self.frames.is_closed()
     }
 
-    /// Queues a frame. Returns none if this queue or all queues together are full, or if the stream has ended.
+    /// Queues a frame. Returns `None` if this queue or all queues together are full, or if the stream has ended.
     fn push(&self, frame: &[u8], all: &Arc<Semaphore>) -> Option<()> {
         let bytes = (frame.len() + PACKET_OVERHEAD_BYTES) as u32;
         let space = [

@@ -62,9 +62,9 @@ pub struct NetworkServices {
     pub metrics: Arc<Metrics>,
     /// Settings of the router.
     pub settings: RouterSettings,
-    /// Command that starts a router. A node without real guests has none.
+    /// Command that starts a router; `None` on a node with the fake driver.
     pub command: Option<Vec<OsString>>,
-    /// Folders of the router and of the VMs.
+    /// Folder of the router.
     pub folder: PathBuf,
     /// Root folder of the driver.
     pub vms: PathBuf,
@@ -176,7 +176,8 @@ impl GuestNetwork {
                 matches!(status.failure, Some(StartError::Failed(_))) || !status.ports.is_empty();
             failures = if has_failed { failures + 1 } else { 0 };
 
-            // The router gets the name and address of each VM, which costs little for one.
+            // The pause grows with the number of all VMs, because the router gets the name and address of each. That
+            // costs little for each VM, so 20 of them count as one item.
             tasks::pause(
                 ROUND_WAIT_MIN,
                 self.inner.raft.read(|state| state.vms.len()) / 20,
@@ -190,7 +191,8 @@ impl GuestNetwork {
         }
     }
 
-    /// Gives the router the present state. Returns its folder if a VM is to use it, and none for the user-mode network.
+    /// Gives the router the present state. Returns the router's folder if the VM is to use the router, and `None` if
+    /// the VM gets QEMU's user-mode network.
     ///
     /// # Errors
     /// When the VM needs the router and there is none, or one of its ports cannot be published on this host.
@@ -300,6 +302,7 @@ impl GuestNetwork {
             let mut router = inner.router.as_ref()?.lock();
             let (config, routes) = inner.raft.read(|state| state.network_of(inner.me))?;
             inner.mesh.set_routes(routes);
+            // If some VM needs a router, start one even without guests here, to learn whether this host can run it.
             let is_tested =
                 *inner.can_route.borrow() != Some(true) && inner.raft.read(State::needs_routers);
             let status = router.update(

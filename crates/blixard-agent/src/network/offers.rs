@@ -61,6 +61,7 @@ impl GuestNetwork {
     pub(super) async fn keep_offers(&self) {
         let mut applied = self.inner.raft.watch();
         let mut can_route = self.inner.can_route.subscribe();
+        // The LANs that the last survey covered. `None` forces a new survey, as after a change of the host's devices.
         let mut surveyed = None;
         let mut usable = BTreeSet::new();
         let mut events = None;

@@ -94,7 +94,7 @@ pub(super) struct RouterProcess {
 struct Running {
     connection: Connection,
     watched: Arc<AsyncFd<OwnedFd>>,
-    /// Configuration that the router has, with a socket for each port.
+    /// Configuration that the router has in full. `None` while a port is not bound, so that the next update retries.
     complete: Option<Setup>,
     /// Subnet that the router has accepted.
     subnet: Option<Subnet>,
@@ -119,8 +119,8 @@ impl RouterProcess {
         }
     }
 
-    /// Gives the router a configuration. Starts one if there is none, and either the configuration needs it or
-    /// `is_tested` is true.
+    /// Gives the router a configuration. If no router runs, starts one when the configuration has guests or ports, or
+    /// when `is_tested` asks to test whether this host can run a router.
     pub(super) fn update(&mut self, setup: Setup, is_tested: bool) -> RouterStatus {
         let guests = setup
             .config
@@ -153,7 +153,8 @@ impl RouterProcess {
             .as_ref()
             .ok_or_else(|| io::Error::other("the router does not run"))?;
         running.connection.client(address).inspect_err(|error| {
-            // After a time limit, an answer may still arrive on the connection.
+            // `Other` means that the router has answered. After any other error, such as a timeout, a late answer may
+            // still arrive, so the connection is dropped.
             if error.kind() != io::ErrorKind::Other {
                 self.disconnect();
             }
@@ -186,7 +187,8 @@ impl RouterProcess {
             self.disconnect();
         }
         match self.connect_and_configure(setup.clone(), is_tested) {
-            // A router keeps the subnet of its start, and the namespace with it while that has a guest.
+            // A router cannot change its subnet, so it has to be replaced. That helps only while no guest holds the
+            // network namespace, because a new router would join that namespace.
             Err(_) if self.has_other_subnet(setup.config.subnet) => {
                 self.stop().map_err(failed)?;
                 self.connect_and_configure(setup, is_tested)
@@ -195,7 +197,8 @@ impl RouterProcess {
         }
     }
 
-    /// Returns true if the router has no guest, and was not configured with this subnet since the node has found it.
+    /// Returns true if the router may have another subnet, because it has not accepted this one since the node
+    /// connected to it, and no guest holds its network namespace.
     fn has_other_subnet(&self, subnet: Subnet) -> bool {
         let running = self.running.as_ref();
         running.is_some_and(|running| running.subnet != Some(subnet))

@@ -7,7 +7,8 @@ use std::ops::RangeInclusive;
 use blixard_core::{EndpointId, MeshRoutes, Protocol};
 use blixard_router::packet::Packet;
 
-/// Flows of outside clients whose node is remembered, at least. A reply to another flow goes to all nodes that listen.
+/// Least number of flows from outside clients for which the forwarding node is remembered. A reply in a flow that was
+/// forgotten goes to all nodes that listen for the port.
 const FLOWS_KEPT: usize = 32_768;
 
 /// Addresses and ports of a packet. Ports are missing in other protocols, and in all fragments but the first.
@@ -44,7 +45,8 @@ impl Flow {
         }
     }
 
-    /// Returns the published ports that the source may be.
+    /// Returns the keys under which `MeshRoutes` would list the packet's source as a published port. Returns `None`
+    /// unless the packet is TCP or UDP.
     fn source_ports(self) -> Option<RangeInclusive<(Ipv4Addr, Protocol, u16)>> {
         let (first, last) = match self.ports {
             Some((port, _)) => (port, port),
@@ -59,7 +61,8 @@ impl Flow {
 #[derive(Default)]
 pub(super) struct Routes {
     pub(super) table: MeshRoutes,
-    /// Node that has last sent each flow of an outside client: the newer and the older half.
+    /// Node that has last forwarded each flow of an outside client. New flows enter the first map. When that is full,
+    /// it replaces the second map, whose flows are forgotten.
     senders: [HashMap<Flow, EndpointId>; 2],
 }
 
@@ -85,7 +88,9 @@ impl Routes {
         }
     }
 
-    /// Returns true if a node may send a packet to this host.
+    /// Returns true if a node may send a packet to this host. A packet from the subnet must come from the node of its
+    /// source. A packet from an outside client must come from a node that listens for the destination port. That node
+    /// is remembered for the replies.
     pub(super) fn accept(&mut self, node: EndpointId, flow: Flow) -> bool {
         let table = &self.table;
         if table.subnet.contains(flow.source) {
@@ -116,7 +121,7 @@ impl Routes {
         ports.is_some_and(|ports| self.table.listened.range(ports).next().is_some())
     }
 
-    /// Returns the other nodes that listen for the source of a packet.
+    /// Returns the other nodes that publish the packet's source port, which is a port of a VM on this host.
     fn listeners(&self, flow: Flow) -> impl Iterator<Item = &EndpointId> {
         flow.source_ports()
             .into_iter()

@@ -359,8 +359,9 @@ impl Transfers {
         .await
     }
 
-    /// Returns the images whose deadline has passed since the last call. If the cluster still wants one, so that it is
-    /// known and [not expired](TransferStatus::is_expired), the caller has to [settle](Self::settle) its request.
+    /// Returns the images whose deadline has passed since the last call. If the cluster still wants such an image, its
+    /// transfer continues and is [not expired](TransferStatus::is_expired). The caller then has to
+    /// [settle](Self::settle) the operator's request.
     pub(crate) fn take_expired(&self) -> Vec<ImageId> {
         std::mem::take(&mut *self.shared.expired())
     }
@@ -457,7 +458,7 @@ impl Transfers {
         self.shared.queue().status(image)
     }
 
-    /// Returns true while a guest waits for a transfer.
+    /// Returns true while a transfer runs that a guest, a VM or an operator waits for.
     pub fn is_urgent(&self) -> bool {
         self.shared.queue().is_urgent()
     }

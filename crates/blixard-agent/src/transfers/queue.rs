@@ -175,6 +175,8 @@ impl Queue {
             self.transfers.insert(image, transfer);
             return true;
         };
+        // The cluster now wants an image whose request by an operator has expired. The transfer continues for the
+        // cluster alone.
         let is_taken_over = known.is_expired() && wanted.is_some();
         if is_taken_over {
             known.is_requested = false;
@@ -423,6 +425,7 @@ impl Queue {
         next.attempt = attempt;
         next.meter = Meter::default();
         next.progress.send_modify(|progress| {
+            // The zeros that the last attempt has filled in are no longer missing.
             progress.bytes_sparse = progress.bytes_sparse.saturating_sub(progress.bytes_zero);
             progress.bytes_received = 0;
             progress.bytes_reused = 0;
@@ -465,7 +468,8 @@ impl Queue {
         }
     }
 
-    /// Records the result of an attempt, unless it is no longer the current one.
+    /// Records the result of an attempt, unless it is no longer the current one. `spread` is a random byte for the
+    /// jitter of the backoff.
     pub(super) fn ended(
         &mut self,
         image: ImageId,
@@ -484,7 +488,8 @@ impl Queue {
                 self.transfers.remove(&image);
             }
             Err(failure) => {
-                // If a source delivered something, the delay does not grow. If the disk lost the content, it does.
+                // The backoff starts anew if the attempt received data before its sources failed. It keeps growing
+                // after a failure of this node, because the received data may be lost.
                 let has_received =
                     failure.class.is_of_sources() && transfer.progress.borrow().bytes_received > 0;
                 let before = if has_received { 0 } else { transfer.failures };

@@ -10,9 +10,10 @@ const RESERVE_BYTES_MIN: u64 = 1 << 30;
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct TrashConfig {
-    /// Hours for which it keeps an entry. With 0, it keeps only what may be a last copy.
+    /// Hours for which the trash keeps an entry. With 0, the trash keeps only disks that may be the last copy.
     pub keep_hours: u32,
-    /// Most space that it leaves free on its file system, in GiB.
+    /// Upper limit of the space that the trash leaves free on its file system, in GiB. Below that limit, the reserve is
+    /// a tenth of the file system, and at least 1 GiB.
     pub reserve_max_gib: u32,
 }
 

@@ -18,7 +18,8 @@ use super::{Item, Trash};
 /// Intervals at which the free space and the ages are checked, while the trash has entries.
 const SPACE_CHECK_EVERY: Duration = Duration::from_secs(2);
 const AGE_CHECK_EVERY: Duration = Duration::from_secs(60);
-/// Time for which an entry stays that a user has chosen for a restore. By then, the state has the restore.
+/// Time for which an entry is protected after a user has chosen it for a restore. By then, the state has the promotion
+/// of the restore, which protects the entry.
 const CHOSEN_FOR: Duration = Duration::from_secs(120);
 /// Time after which the age of an item is saved. A reboot of the host loses the rest, so the item stays that much longer.
 const SAVE_AGE_EVERY_MS: u64 = 3_600_000;
@@ -63,7 +64,7 @@ impl Trash {
 
     /// Returns false if only a user may delete an item.
     fn may_expire(&self, item: &Item) -> bool {
-        // No command has named the loss of a forgotten disk, which may have writes that no other copy has.
+        // No user has asked to delete a forgotten disk, and it may have writes that no other copy has.
         if item.reason == TrashReason::Forgotten {
             return false;
         }
@@ -71,13 +72,14 @@ impl Trash {
         let is_needed = raft.read(|state| state.needs_its_copies(item.disk));
         match self.stamp_of(item) {
             Ok(stamp) => raft.read(|state| state.may_expire(item.disk, stamp.as_ref())),
-            // No guest could use such data.
+            // The file is gone, or is a mixture of two points, so no guest could use it.
             Err(error) if matches!(error.kind(), NotFound | InvalidData) => !is_needed,
             Err(_) => false,
         }
     }
 
-    /// Returns the time for which an item has yet to stay. The time of day has no part in that.
+    /// Returns the time for which an item has yet to stay. It is counted by the host's uptime, so a change of the wall
+    /// clock has no effect.
     fn remaining_ms(&self, item: &Item) -> u64 {
         let kept_ms = item.kept.map_or(0, |kept| kept.at(clock::uptime()).ms);
         self.keep_ms().saturating_sub(kept_ms)
@@ -135,7 +137,7 @@ impl Trash {
             .try_for_each(|key| self.delete_unless(*key, || false).map(drop))
     }
 
-    /// Returns false if the item stays.
+    /// Deletes an item, unless `is_needed` returns true or the item is being restored. Returns false if the item stays.
     fn delete_unless(&self, key: Key, is_needed: impl Fn() -> bool) -> io::Result<bool> {
         let folder = {
             let _moving = self.lock();
@@ -180,8 +182,8 @@ impl Trash {
         entry.expires_at.is_some() && pools.any(|own| own.as_deref() == pool)
     }
 
-    /// Deletes the oldest entries, as far as the pool with this folder needs their space for further bytes. Without a
-    /// folder, as far as the data directory does.
+    /// Deletes the oldest entries until `bytes` more fit into the pool with this folder, beside the reserve. With
+    /// `None`, makes room in the data directory.
     pub fn make_room(&self, pool: Option<&Path>, bytes: u64) -> io::Result<()> {
         if !self.is_short_after(pool, bytes)? {
             return Ok(());
@@ -189,7 +191,7 @@ impl Trash {
         let entries = self.entries()?;
         let spare = entries.iter().filter(|entry| self.is_spare_in(entry, pool));
         let spare_bytes: u64 = spare.map(|entry| entry.bytes).sum();
-        // What would not fit even then must not cost an entry.
+        // Delete nothing if `bytes` would not fit even after the deletion of all spare entries.
         if spare_bytes > 0 && self.space(pool)?.0.saturating_add(spare_bytes) >= bytes {
             self.expire(pool, bytes)?;
         }
@@ -234,7 +236,7 @@ impl Trash {
 
     /// Deletes entries as they expire, or as the file system fills. Never returns.
     pub async fn run(self) {
-        // An older state may not know that an entry is a last copy.
+        // Catch up with the cluster first. An outdated state may not show that an entry is the last copy of a disk.
         while self.inner.raft.barrier().await.is_err() {
             tokio::time::sleep(SPACE_CHECK_EVERY).await;
         }

@@ -1,4 +1,5 @@
-//! The trash of this node. It is the only module that has the disk of a VM, a volume or a replica removed or replaced.
+//! The trash of this node. Every removal or replacement of the disk of a VM, a volume or a replica goes through this
+//! module. An item is one disk in the trash; an entry is the items that came there together.
 //!
 //! Files go to the trash by a rename, and come back in the same way. Calls block, unless they are `async`.
 //!
@@ -61,7 +62,8 @@ struct Inner {
 pub struct Disposal {
     /// Reason that users see.
     pub reason: TrashReason,
-    /// Disks with the same occasion form one entry. Without one, the disk is an entry of its own.
+    /// Id of the event that discards the disk. Disks with the same occasion form one entry. With `None`, the disk is an
+    /// entry of its own.
     pub occasion: Option<PointId>,
     /// Instant of a replica's point, and the authority that its guest trusted then.
     pub point: Option<(UnixMs, Option<PointLogin>)>,
@@ -77,7 +79,8 @@ impl Disposal {
         }
     }
 
-    /// Returns the id of the entry. It becomes that of a promotion, so it differs from the id of the occasion.
+    /// Returns the id of the entry. A restore of the entry uses this id for its promotion. So the id of the occasion is
+    /// hashed, and not used a second time.
     fn entry(&self) -> io::Result<EntryId> {
         if let Some(occasion) = self.occasion {
             return Ok(id_from(&occasion.0));
@@ -182,12 +185,13 @@ impl Trash {
             return self.purge_earlier_entries(disk);
         }
 
-        // The removal waits for other work on the VM. Others need not wait with it, because no entry counts before its
-        // folder has arrived.
+        // The lock of the trash is not taken, because the removal waits for other work on the VM, and would block the
+        // whole trash. That is safe: an item is not listed before its folder has arrived.
         let added = self.add(disk, &folder, Disposal::new(reason), |to| {
             driver.remove_to(&name, to).map_err(io::Error::other)
         });
-        // A user deletes a VM on a full disk to get space, and the trash would free it at once.
+        // If the move to the trash failed on a full disk, delete the VM outright. The user wants the space, and the
+        // trash would delete the entry at once anyway.
         if added.is_err() && reason == TrashReason::Deleted && self.blocks_full_root(&folder)? {
             return driver.remove(&name).map_err(io::Error::other);
         }
@@ -225,6 +229,7 @@ impl Trash {
         Ok(pool_of(&folder.join(DISK_FILE)).is_none() && self.is_short_after(None, 0)?)
     }
 
+    /// Deletes the items of a disk from the trash, if a user has deleted that disk for good.
     fn purge_earlier_entries(&self, disk: DiskId) -> io::Result<()> {
         if !self.is_purged(disk) {
             return Ok(());
@@ -252,7 +257,8 @@ impl Trash {
             .written_at(folder)
             .unwrap_or_else(clock::now);
         if let Some(DiskOwner::Vm(vm)) = &mut owner {
-            // The record must not have the secret from which the keys of other VMs follow.
+            // Store only this VM's own key. The record must not have the cluster's login secret, from which the keys of
+            // other VMs derive.
             let login = match disposal.point {
                 Some((_, login)) => login,
                 None => vm.login,

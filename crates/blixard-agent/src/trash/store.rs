@@ -78,6 +78,7 @@ fn create_parent(path: &Path) -> io::Result<()> {
 pub(super) fn rename(from: &Path, to: &Path) -> io::Result<()> {
     create_parent(to)?;
     fs::rename(from, to)?;
+    // Flush three levels, because `create_parent` may have created the folders of the entry and of the trash itself.
     let new_parents = to.ancestors().skip(1).take(3);
     new_parents
         .chain(from.parent())
@@ -147,7 +148,7 @@ impl Store {
         Some(UnixMs(u64::try_from(since_epoch.as_millis()).ok()?))
     }
 
-    /// Returns the folder of the pool with the disk of an item, unless it is in the data directory.
+    /// Returns the folder of the pool that has the disk of an item; `None` if the disk is in the data directory.
     pub(super) fn pool_of(&self, key: Key) -> Option<PathBuf> {
         pool_of(&self.folder(key).join(DISK_FILE))
     }
@@ -226,7 +227,8 @@ impl Store {
         Ok(())
     }
 
-    /// Deletes what remains of an item without its folder. Files that stay are small, and describe nothing.
+    /// Deletes the record and the image link of an item whose folder is gone. Errors are ignored, because such files
+    /// without a folder do not count as an item.
     fn forget(&self, key: Key) {
         let folder = self.folder(key);
         let _ = fs::remove_file(folder.with_extension(IMAGE));
