@@ -90,7 +90,7 @@ pub struct Client {
     preferred: Arc<Mutex<Option<EndpointId>>>,
     /// Time until which the first connection is tried again, because a node is known to run.
     dial_until: Option<Instant>,
-    /// Function that learns of stale responses; `None` unless the caller accepts them.
+    /// Callback for each stale response; `None` unless the caller accepts stale responses.
     on_stale: Option<fn(NodeId)>,
     /// Value of the header that names the project.
     project: Option<Arc<http::HeaderValue>>,
@@ -170,7 +170,7 @@ fn unreachable(error: impl Into<anyhow::Error>) -> ClientError {
     ClientError::Unreachable(error.into())
 }
 
-/// Returns a request that turns its stream into one of this protocol.
+/// Returns an HTTP request that upgrades its stream to `protocol`.
 fn upgrade_request(path: &str, protocol: &str) -> Result<Request<Body>, ClientError> {
     let request = Request::get(path)
         .header(http::header::HOST, "blixard")
@@ -330,7 +330,8 @@ impl Client {
         serde_json::from_slice(&answer).map_err(unreadable_json)
     }
 
-    /// Sends an encoded body, and returns the JSON of the response. This is compiled once, and not for each type.
+    /// Sends an encoded body, and returns the JSON of the response. This function is not generic, so that it is
+    /// compiled once, and not for each type of request.
     async fn send_json(
         &self,
         method: Method,
@@ -374,6 +375,7 @@ impl Client {
         };
 
         let mut attempts = 0;
+        // Fault of an attempt that a stopping node may have carried out. `NoLeader` does not count as such.
         let mut interrupted = None;
         loop {
             attempts += 1;

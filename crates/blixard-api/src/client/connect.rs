@@ -20,8 +20,8 @@ use blixard_transport::{ConnectError, Connection, PeerAddress, Protocol};
 
 /// Time that a node has to respond before the client also tries the next one.
 const NEXT_NODE_AFTER: Duration = Duration::from_millis(250);
-/// Longest time for dialling again a node that is known to run. With the last dial, it is shorter than the timeout of a
-/// request.
+/// Longest time for dialling again a node that is known to run. This time plus the duration of the last dial is shorter
+/// than the timeout of a request.
 const DIAL_AGAIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Longest time for retries while a node is busy with other commands.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,8 +49,9 @@ async fn refresh(client: Client, every: Duration) {
 }
 
 impl Client {
-    /// Returns a client that dials again when its first connection gets no answer in time. For a node that has just
-    /// answered at its HTTP port: that node runs, so a host is overloaded, or UDP is blocked.
+    /// Returns a client that dials again when its first connection gets no answer in time. Use it for a node that has
+    /// just answered at its HTTP port. That node runs, so a failed dial means that a host is overloaded, or that UDP is
+    /// blocked.
     #[must_use]
     pub fn for_running_node(self) -> Self {
         Self {
@@ -127,7 +128,7 @@ impl Client {
 
     /// Returns this client with a task that updates the addresses of the members.
     fn refreshed(self, every: Duration) -> Self {
-        // The task must not keep itself alive.
+        // The task's own copy of the client must not hold the handle that aborts the task, or the task would never end.
         let client = Self {
             _refresh: None,
             ..self
@@ -176,7 +177,7 @@ impl Client {
         loop {
             match self.dial_nodes().await {
                 Err(error @ ClientError::Unreachable(_)) => {
-                    // Later errors may only report the backoff.
+                    // Keep the first error: later errors may only say that the transport is in backoff.
                     let error = first_error.take().unwrap_or(error);
                     if !self.may_dial_again() {
                         return Err(error);

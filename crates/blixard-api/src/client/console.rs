@@ -36,8 +36,9 @@ const RETRY_WAIT: Duration = Duration::from_millis(200);
 
 type Stream = TokioIo<Upgraded>;
 
-/// Serial console of a vm, in both directions. When its connection is lost, it continues over another connection or
-/// another node, without missing or repeated bytes. It follows a live move, in whose pause input is lost. It ends when the guest ends, or after 30 s of failed reconnects.
+/// Serial console of a VM, in both directions. When its connection is lost, the console continues over another
+/// connection or another node, without missing or repeated bytes. It follows the guest through a live migration, but
+/// input during the migration's pause is lost. It ends when the guest ends, or after 30 s of failed reconnects.
 ///
 /// The caller must keep reading, because reads drive the reconnection. A reader that falls far behind misses output
 /// that the node no longer keeps.
@@ -79,7 +80,8 @@ impl Boot {
     }
 }
 
-/// New stream of a console. With a boot, the console itself is a new one, on the node to which the guest has moved.
+/// Result of a reconnect. The `Boot` is `Some` if the guest has migrated: the stream then belongs to a new console on
+/// the new node, with positions of its own.
 type Reconnected = (ConsolePosition, Stream, Option<Boot>);
 
 enum Connection {
@@ -145,7 +147,8 @@ impl Client {
 }
 
 impl ClientError {
-    /// Returns whether a retry may succeed, provided that an earlier request for the same object did.
+    /// Returns true if the error is transient, so that a retry may succeed. This assumes that an earlier request for
+    /// the same object has succeeded.
     pub fn is_passing(&self) -> bool {
         match self {
             Self::Unreachable(_) | Self::Lost(_) => true,
@@ -174,6 +177,8 @@ async fn reconnect(
             match timeout(TRY_TIMEOUT, client.console(&name, id, Some(shown))).await {
                 Ok(Ok((position, stream))) => return Some((position, stream, None)),
                 Ok(Err(error)) if !error.is_passing() => {
+                    // The console is gone. If the same boot now has a later placement, the guest has migrated, and its
+                    // new node has a new console.
                     let before = boot?;
                     let view = client.vm(&name).await.ok()?;
                     let now = Boot::of(&view).filter(|now| {

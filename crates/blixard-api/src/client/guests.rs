@@ -105,7 +105,7 @@ impl Client {
         self.tunnel(&format!("/v1/vms/{name}/screen")).await
     }
 
-    /// Opens a tunnel apart from the connection for requests, so that a reader that pauses delays none of them.
+    /// Opens a tunnel on another connection than the one for requests, so that a reader that pauses delays no request.
     pub(super) async fn tunnel(&self, path: &str) -> Result<Tunnel, ClientError> {
         let opening = self.retry_while_busy(|| self.open_tunnel_once(path));
         tokio::time::timeout(ANSWER_TIMEOUT, opening)
@@ -170,7 +170,8 @@ fn parse_header<T: FromStr>(headers: &http::HeaderMap, name: &str) -> Result<T, 
         .map_err(|_| ClientError::Unreadable(anyhow!("the response has an invalid header {name}")))
 }
 
-/// A node of release 0.3.0 reads only the port.
+/// Returns the path of a tunnel to the ssh server. It also names port 22, because a node of release 0.3.0 ignores
+/// `login`.
 pub(super) fn path_of_ssh(name: &VmName) -> String {
     format!("/v1/vms/{name}/tunnel?port=22&login=true")
 }

@@ -24,6 +24,7 @@ impl Client {
             // The client keeps the members that it knows while no node answers.
             let _ = self.learn_of_joins().await;
 
+            // A stream that has lasted long resets the backoff.
             let has_followed = started.elapsed() > RETRY_WAIT_MAX;
             failures = if has_followed { 1 } else { failures + 1 };
             tokio::time::sleep(backoff::after(failures, RETRY_WAIT_MIN, RETRY_WAIT_MAX)).await;

@@ -11,7 +11,8 @@ use super::{Client, ClientError, lines_of, optional_query};
 use crate::views::{ChangeView, DashboardLinkView, Followed, HistoryView, LogPage, LogSearch};
 
 impl Client {
-    /// Returns a notice at once, and another whenever some data may have changed on `node`, or without one on any node.
+    /// Streams a notice at once, and another whenever the data `of` may have changed on `node`. With `None`, on any
+    /// node.
     ///
     /// # Errors
     /// See [`ClientError`].

@@ -58,7 +58,7 @@ impl Client {
         self.call(Method::POST, &path, Some(request)).await
     }
 
-    /// Begins to take them from the guest.
+    /// Begins to take the disks of a snapshot or backup from the guest.
     pub async fn detach_point(&self, vm: &VmName, point: PointId) -> Result<(), ClientError> {
         let path = format!("/v1/vms/{vm}/attachments/{point}");
         self.call(Method::DELETE, &path, None::<&()>).await
@@ -130,7 +130,8 @@ impl Client {
         self.stream(&format!("/v1/vms/{vm}/disk?{query}")).await
     }
 
-    /// Does the same for the own disk in a snapshot that names an image, because it is from before an update.
+    /// Like `export_disk`, for the root disk in a snapshot from before an update of the VM's image. `image` is the
+    /// earlier image, which the snapshot names.
     pub async fn export_snapshot_on(
         &self,
         vm: &VmName,
@@ -244,7 +245,8 @@ impl Client {
         .await
     }
 
-    /// Deletes a backup, with `force` also one of another cluster. Returns a job if the node of its VM does that.
+    /// Deletes a backup. With `force`, it may be the backup of another cluster. Returns a job if the node of the
+    /// backup's VM carries out the deletion.
     pub async fn delete_backup(
         &self,
         target: &TargetName,

@@ -15,7 +15,7 @@ impl Client {
         self.get("/v1/pools").await
     }
 
-    /// Adds a pool to a host. A dry run of a new pool returns none.
+    /// Adds a pool to a host. A dry run for a new pool returns `None`.
     ///
     /// # Errors
     /// See [`ClientError`].

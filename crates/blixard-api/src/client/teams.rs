@@ -14,8 +14,9 @@ use crate::views::{
 };
 
 impl Client {
-    /// Returns a client whose names and lists are those of a project. Without one, its lists have all projects that its
-    /// key may see. A client that has not called this sees only the project `default`, or the only one of its key.
+    /// Returns a client that looks up names in a project, and lists only that project. With `None`, the lists cover all
+    /// projects that the client's key may see. A client that has not called this sees only the project `default`, or
+    /// the only project in which its key has a role.
     #[must_use]
     pub fn in_project(self, project: Option<&ProjectName>) -> Self {
         let text = match project {
@@ -41,7 +42,7 @@ impl Client {
         self.get("/v1/caller").await
     }
 
-    /// Returns the project in which the nodes look up this client's names without one.
+    /// Returns the project in which the nodes look up a name from this client if the name has no project.
     ///
     /// # Errors
     /// See [`ClientError`].
@@ -54,7 +55,7 @@ impl Client {
             Err(error) if error.needs_upgrade() => Vec::new(),
             Err(error) => return Err(error),
         };
-        // The node has left out the grants that have ended.
+        // The time does not matter, because the node has left out the grants that have ended.
         let rights = blixard_core::Rights::of(&grants, blixard_core::UnixMs(0));
         Ok(rights.only_project().cloned().unwrap_or_default())
     }
@@ -104,7 +105,7 @@ impl Client {
             .await
     }
 
-    /// Gives a client a role, which may end or hold for one project.
+    /// Gives a client a role. The role may expire, and may be limited to one project.
     ///
     /// # Errors
     /// See [`ClientError`].
