@@ -2,6 +2,7 @@
 
 /// Decodes UTF-8, UTF-16 or else Latin-1, without the byte order mark. Returns `None` for binary data.
 pub fn decode_text(bytes: &[u8]) -> Option<String> {
+    // UTF-16 begins with a byte order mark, or shows itself by the zero byte in its first character.
     let text = match bytes {
         [0xff, 0xfe, ..] | [1..=0xff, 0, ..] => decode_utf16(bytes, u16::from_le_bytes)?,
         [0xfe, 0xff, ..] | [0, 1..=0xff, ..] => decode_utf16(bytes, u16::from_be_bytes)?,

@@ -27,7 +27,8 @@ pub struct Explanation {
     pub code: ErrorCode,
     /// Cause, for people. It often ends with the next step.
     pub message: Text,
-    /// The refusal of a node's report has none. Nor has a refusal whose message or values say what to do.
+    /// Advice on what to do next. `None` for the refusal of a node's report, and if the message or its values already
+    /// say what to do.
     pub next_step: Option<Text>,
 }
 

@@ -126,7 +126,8 @@ bytes_id!(
     DiskId, 16, "a disk id"
 );
 bytes_id!(
-    /// Identifies a snapshot or backup. Released records also have other ids in this type, which convert to their own.
+    /// Identifies a snapshot or backup. Records of earlier releases also use this type for other ids, such as those of
+    /// operations. `From` converts such an id to its own type.
     PointId, 8, "the id of a backup or snapshot"
 );
 bytes_id!(

@@ -33,7 +33,8 @@ pub const RECOVERIES_MAX: usize = 64;
 pub const TOKENS_MAX: usize = 256;
 /// Clients: one per user and device.
 pub const CLIENTS_MAX: usize = 1024;
-/// Keys whose grants end or hold for one project. Each login from a browser or a CI job adds one for some hours.
+/// Keys whose grants expire, or are limited to one project. Each login from a browser or a CI job adds such a key for
+/// some hours.
 pub const LIMITED_KEYS_MAX: usize = 16_384;
 /// Such keys of one user or CI job. A further login ends the oldest.
 pub const KEYS_PER_IDENTITY_MAX: usize = 256;
@@ -73,9 +74,10 @@ pub const NOTIFICATIONS_MAX: usize = 1000;
 
 /// Snapshots of one VM, and of all VMs together. Each takes about 200 bytes of the state.
 pub const SNAPSHOTS_PER_VM_MAX: usize = 64;
-/// Snapshots that one schedule keeps. The others are left to users, and to the schedule's next snapshot.
+/// Snapshots that one schedule keeps. The rest of `SNAPSHOTS_PER_VM_MAX` is left for users, and for the schedule's next
+/// snapshot.
 pub const SCHEDULED_SNAPSHOTS_MAX: usize = 48;
-/// Policies of one project. Each look at the settings of a VM compares its labels with all of them.
+/// Policies of one project. Each lookup of a VM's settings compares the VM's labels with all of these policies.
 pub const POLICIES_PER_PROJECT_MAX: usize = 64;
 /// Policies of all projects.
 pub const POLICIES_MAX: usize = 10_000;

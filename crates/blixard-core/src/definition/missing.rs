@@ -4,8 +4,8 @@ use crate::vm::VmDefinition;
 use crate::{NodeId, PoolName, State};
 
 impl State {
-    /// Replaces a pool that no host has, that the only possible `node` lacks, or that is closed to the project, by the
-    /// default pool. Returns a sentence that says so.
+    /// Replaces `pool` by the default pool if no host has it, or if it is reserved for other projects. With `node`,
+    /// only the pools of that node count. Returns a sentence for the user if the pool was replaced.
     #[doc(hidden)]
     pub fn replace_missing_pool(
         &self,
@@ -30,8 +30,8 @@ impl State {
         ))
     }
 
-    /// Leaves out of a definition the pool and the devices that no host has, or that the only possible `node` lacks.
-    /// Returns a sentence for each.
+    /// Removes from a definition the pool and the devices that no host has. With `node`, only the pools and devices of
+    /// that node count. Returns a sentence for the user about each removal.
     #[doc(hidden)]
     pub fn leave_out_missing(&self, vm: &mut VmDefinition, node: Option<NodeId>) -> Vec<String> {
         let mut notes =

@@ -21,7 +21,7 @@ use crate::{
 pub struct DefinitionPlan {
     pub(super) record: Record,
     pub(super) differences: Vec<Difference>,
-    /// New image of a container. The record then has its name.
+    /// New image of a container, if the command is an update. The definition in `record` then already names that image.
     pub(super) update: Option<ImageId>,
 }
 
@@ -270,7 +270,8 @@ fn refine(
     let Difference {
         property, from, to, ..
     } = &*difference;
-    // A VM that waits for the restore of its disk may have no node yet.
+    // A blank VM has no data on its disk yet. A VM that waits for a restore or a failover is not blank, although it may
+    // have no node and therefore count as never started.
     let is_blank = !vm.has_been_started()
         && !state.points_of(vm.id).is_restoring()
         && !state.awaits_failover(vm);
@@ -300,7 +301,8 @@ fn refine(
             }
             .into());
         }
-        // The choice to configure the network at each boot reaches cloud-init only after it has configured it.
+        // A VM with a LAN card tells cloud-init to configure the network at each boot. Cloud-init reads that setting
+        // only after its network stage, so the setting takes effect one boot later.
         Applies::NextStart
             if property == "network_cards.network"
                 && !is_blank
@@ -405,8 +407,9 @@ fn grows(state: &State, vm: &Vm, new: &VmDefinition, property: &str) -> bool {
         || property == "memory" && new.memory.0 > running.memory_mib
 }
 
-/// Returns the image that a command names, its definition with what follows from the image and the present VM, and
-/// the content of its files.
+/// Fills in the values that a command leaves open, from the image and from the existing VM (`before`). Returns the
+/// image, the complete definition, and the content of the first-boot files. For an existing VM, the image is always the
+/// present one.
 pub(super) fn completed<'a>(
     state: &'a State,
     command: &DefineVm,

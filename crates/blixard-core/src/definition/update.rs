@@ -27,7 +27,8 @@ pub(super) struct UpdateSteps {
 }
 
 impl State {
-    /// Returns the job for an update. A VM that cannot have a root disk yet needs none.
+    /// Returns the job that replaces the root disk in an update. `None` if the command is no update, if it replaces the
+    /// VM by a successor, or if the VM cannot have a root disk yet.
     pub(crate) fn job_of_update(&self, command: &DefineVm, at: UnixMs) -> Option<Job> {
         if !is_update(self, command) || command.successor.is_some() {
             return None;
@@ -37,7 +38,7 @@ impl State {
             return None;
         }
 
-        // The command has no id of its own.
+        // The command carries no id for the job, and the core has no randomness, so the id is a hash.
         let facts = format!("{} {} {}", vm.id, self.operations.count, at.0);
         let mut id = PointId([0; 8]);
         let mut hasher = blake3::Hasher::new();
@@ -141,7 +142,8 @@ fn check_update(state: &State, vm: &Vm, image: &Image) -> Result<(), Rejection> 
 
 /// Checks that the node of a VM can replace its root disk, if it has one.
 fn check_root_can_be_replaced(state: &State, vm: &Vm) -> Checked {
-    // An update must not be a second way to an empty disk in place of a lost one.
+    // Refuse while the VM's disks are lost or unusable. The update would otherwise replace a lost disk by an empty one,
+    // which a user has to ask for explicitly.
     let members = state.nodes.keys().copied().collect();
     if let Some(advice) = state.advice_on_vm(vm, &members) {
         return Err(DefinitionRefusal::CannotBeUpdated {
@@ -156,7 +158,8 @@ fn check_root_can_be_replaced(state: &State, vm: &Vm) -> Checked {
 /// Queues the job of an update, or changes the image at once if the VM needs no job.
 pub(super) fn begin_update(state: &mut State, vm: VmId, job: Option<Job>, image: ImageId) {
     let Some(job) = job else {
-        // Its first disk will have no stamp either, and lies on the new image.
+        // A disk without a stamp counts as based on the image in `first_images`. The VM's first disk will have no stamp
+        // and be based on the new image, so that entry must go.
         state.storage.first_images.remove(&vm);
         return state.pin_image(vm, image);
     };

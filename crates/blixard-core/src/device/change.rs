@@ -15,6 +15,7 @@ const GROUP_FUNCTIONS_MAX: usize = 16;
 
 /// Returns true if two named devices of one host certainly share hardware.
 fn overlap(one: &Device, other: &Device) -> bool {
+    // Compare the definitions apart from their names.
     let mut renamed = other.definition.clone();
     renamed.name = one.definition.name.clone();
     renamed == one.definition
@@ -162,7 +163,7 @@ fn remove_device(state: &mut State, node: NodeId, name: &DeviceName) -> Checked 
         .devices
         .by_node
         .retain(|_, devices| !devices.is_empty());
-    // A later device of this name is another one.
+    // A device that gets this name later may be other hardware, so projects lose their right to the name.
     if is_last {
         for project in state.teams.projects.values_mut() {
             project.devices.remove(name);
@@ -178,7 +179,7 @@ pub(crate) fn device_obstacle(state: &State, vm: &Vm) -> Option<String> {
     Some(format!("its guest has the device {name}: stop it instead"))
 }
 
-/// Returns true if a VM gains or loses a PCI device, which its running guest cannot.
+/// Returns true if the new definition adds or removes a PCI device. A running guest cannot follow such a change.
 pub(crate) fn changes_pci_devices(state: &State, vm: &Vm, new: &VmDefinition) -> bool {
     let old = state.definition(vm);
     let mut changed = old

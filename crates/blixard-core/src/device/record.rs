@@ -150,7 +150,8 @@ pub type PciGroup = BTreeMap<PciAddress, DeviceIds>;
 pub struct Device {
     /// Its definition.
     pub definition: DeviceDefinition,
-    /// Group of a PCI device when it was named. Addresses change with the hardware, so a guest gets no other group.
+    /// IOMMU group of a PCI device at the time when an admin named it. PCI addresses change with the hardware, so a
+    /// guest gets the device only while its group is still the same.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub group: PciGroup,
     /// Reason why no guest can get it now.
@@ -247,7 +248,7 @@ impl Devices {
         self.by_node.get(&node)?.get(name)
     }
 
-    /// Returns the devices of all hosts that have a name.
+    /// Returns the devices with this name, on all hosts.
     pub(crate) fn named(&self, name: &DeviceName) -> impl Iterator<Item = &Device> {
         self.by_node.values().filter_map(move |own| own.get(name))
     }

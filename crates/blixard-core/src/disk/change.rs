@@ -43,7 +43,8 @@ impl State {
         record.has_had_replica = before.is_some_and(|earlier| earlier.has_had_replica);
         self.disks.insert(DiskId::of_vm(id), record);
 
-        // The restored disk trusts the authority of its point, which a rotation may have replaced since.
+        // The restored guest trusts the login secret from the time of its point, which a rotation may have replaced
+        // since. The rotation is then unfinished for this VM.
         match login {
             Some(login) if login.is_exclusive && Some(login.trusted) == self.current_login() => {
                 self.logins.unfinished.remove(&id);

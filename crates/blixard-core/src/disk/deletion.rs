@@ -31,9 +31,10 @@ pub struct OwningVm {
     pub image: ImageId,
     /// Its snapshots.
     pub snapshots: Vec<Snapshot>,
-    /// Authority that its guest trusts.
+    /// Authority for logins that its guest trusts.
     pub login: Option<PointLogin>,
-    /// Image below those of its copies that have no stamp, if the VM has had another one since.
+    /// First image of a container that has changed its image. Copies of the disk that have no stamp are based on this
+    /// image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) first_image: Option<ImageId>,
 }

@@ -98,7 +98,7 @@ impl State {
         })
     }
 
-    /// Returns the node of the VM that lists a volume.
+    /// Returns the node of the VM that lists a volume, whether or not the volume is already on that node.
     pub(crate) fn node_awaiting(&self, volume: &Volume) -> Option<NodeId> {
         if self.is_detaching(volume) {
             return None;
@@ -145,7 +145,8 @@ impl State {
 
     /// Returns the nodes that still have the disks from which a VM has failed over.
     pub(crate) fn nodes_with_old_disks(&self, vm: VmId) -> impl Iterator<Item = NodeId> {
-        // Below level 4, those disks become a replica without a point.
+        // Below level 4, those disks become a replica without a point, from which no VM can start. From level 4 on,
+        // they count until the old node has saved them as a snapshot (`saved`).
         let are_usable = self.level >= FeatureLevel::FOURTH;
         let salvages = self.storage.salvages.values();
         salvages
@@ -161,7 +162,8 @@ impl State {
             .is_some_and(|replicas| replicas.values().any(|replica| replica.is_whole()))
     }
 
-    /// Returns the group with this id. A VM that is being deleted is none, and no group has a disk that was never made.
+    /// Returns the group with this id. `None` for a VM that is being deleted, and for a volume that is part of its VM's
+    /// group. A group never includes a disk that has not been made yet.
     pub fn disk_group(&self, id: DiskId) -> Option<DiskGroup> {
         match self.storage.volumes.get(&id) {
             Some(volume) => group_of_volume(self, id, volume),
@@ -206,7 +208,7 @@ impl State {
             .collect()
     }
 
-    /// Returns a promotion for which disks of a group wait.
+    /// Returns the pending promotion of a group: the decision that a node turns its replicas into the disks themselves.
     pub fn promotion_of(&self, group: &DiskGroup) -> Option<Promotion> {
         group
             .disks
@@ -253,10 +255,11 @@ impl State {
             .chain(without_disk)
     }
 
-    /// Returns the node that has to get the snapshot of a VM's old node now.
+    /// Returns the VM's present node, once that node should fetch the snapshot of a salvage. `None` until then.
     pub(crate) fn collector_of(&self, salvage: &Salvage) -> Option<NodeId> {
         let disk = DiskId::of_vm(salvage.vm);
-        // An old pool may yet give way to the right one, which would lack the snapshot.
+        // An outdated disk is an old copy, as when its pool was mounted with old content. A snapshot that is stored
+        // there would be lost when the current content returns.
         let is_ready = salvage.saved.is_some()
             && !self.is_outdated(disk)
             && !self.storage.promotions.contains_key(&disk);
@@ -275,6 +278,8 @@ impl State {
             .salvages
             .iter()
             .filter(|(_, salvage)| {
+                // A salvage with a name stands for a snapshot from before the failover. Any replica may have its last
+                // copy, so every node keeps it.
                 salvage.vm == vm && (salvage.at.node == node || salvage.name.is_some())
             })
             .map(|(id, _)| *id)

@@ -12,7 +12,8 @@ pub enum Original {
     On(NodeId),
     /// This node is about to make it from a copy.
     Promoting(NodeId),
-    /// No node has it. Its VM may be placed on this node, or its pool there may have failed.
+    /// No node has a usable disk. The value is the node that should have it: the file is missing or outdated there, or
+    /// its pool has failed. `None` if the VM or volume has no node.
     Missing(Option<NodeId>),
     /// A user has deleted it.
     Deleted,
@@ -50,13 +51,14 @@ impl State {
             .is_some_and(|group| group.disks.iter().any(|own| own.id == disk))
     }
 
-    /// Returns the nodes that the state knows neither as lost nor as fenced. It learns of a loss only after seconds.
+    /// Returns the nodes that are neither noted as lost nor fenced. The state learns of a loss only after some seconds.
     pub fn nodes_in_reach(&self) -> BTreeSet<NodeId> {
         let nodes = self.nodes.keys().copied();
         nodes.filter(|node| is_in_reach(self, *node)).collect()
     }
 
-    /// Returns true if a disk still exists, and no node is known to have it at hand. Any copy may then be its last.
+    /// Returns true if a disk has not been deleted, and no reachable node is known to have the disk itself. Any copy
+    /// may then be the last one.
     pub fn needs_its_copies(&self, disk: DiskId) -> bool {
         match self.original_of(disk) {
             Original::On(node) => !is_in_reach(self, node),

@@ -48,7 +48,8 @@ impl State {
         }
     }
 
-    /// Returns true if the state has a use for a node's folder of a VM or volume, as opposed to that of a replica.
+    /// Returns true if the state accounts for the folder that a node has for a VM or volume itself. `knows_replica`
+    /// does the same for the folder of a replica.
     pub fn knows_folder(&self, disk: DiskId, node: NodeId) -> bool {
         self.node_of_disk(disk) == Some(node)
             || self.replica(disk, node) == Some(Replica::Retired)
@@ -60,8 +61,8 @@ impl State {
         self.knows_folder(DiskId::of_vm(vm), made_for.node) && !self.is_superseded(vm, made_for)
     }
 
-    /// Returns true if a VM has lost its disk, and is back on a node that has its folder from an earlier placement. From
-    /// the trash, a user can restore that folder.
+    /// Returns true if a node's folder of a VM is from an earlier placement (`made_for`), and the VM is back on that
+    /// node with its disk missing. The folder then goes to the trash, from where a user can restore it.
     pub(crate) fn is_superseded(&self, id: VmId, made_for: Placement) -> bool {
         let disk = DiskId::of_vm(id);
         // A folder without a readable record has the epoch 0, and may belong to the present placement.
@@ -86,7 +87,8 @@ impl State {
     /// Returns true if a node has work with the files that a failover or migration has left of a disk.
     pub(crate) fn has_left_files(&self, disk: DiskId, node: NodeId) -> bool {
         let is_salvaged = self.storage.salvages.values().any(|salvage| {
-            // Without a node that can collect a snapshot, the trash offers more: the whole disk.
+            // A saved snapshot keeps the files in use only while a reachable node has the disk, and so can fetch the
+            // snapshot. Otherwise the files are of more use in the trash, from where a user can restore the whole disk.
             let has_work = salvage.saved.is_none() || !self.needs_its_copies(disk);
             salvage.at.node == node && has_work && salvage.has_disk(disk)
         });

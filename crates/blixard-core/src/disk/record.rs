@@ -25,7 +25,8 @@ pub struct Disk {
     pub holders: BTreeSet<NodeId>,
     /// True once a node has had its file. From then on, no node creates the disk.
     pub is_made: bool,
-    /// True once a replica of it was dropped, or may have been, from feature level 4 on. A trash may still have that.
+    /// True once a replica of the disk was dropped, or may have been. The trash of a node may still have that replica.
+    /// Set from feature level 4 on.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_had_replica: bool,
 }

@@ -29,13 +29,15 @@ impl Salvage {
 }
 
 impl State {
-    /// Returns the snapshots that the VM of a disk has lost, and for which it has yet to ask the replica on a node.
+    /// Returns the snapshots that a VM's node lacks, and that the replica of the VM's disk on `node` may still have.
+    /// That replica must not be deleted while it has one of them.
     #[doc(hidden)]
     pub fn sought_snapshots(&self, disk: DiskId, node: NodeId) -> Vec<PointId> {
         let Some(vm) = self.vm_with_disk(disk).filter(|vm| !vm.desired.deleting) else {
             return Vec::new();
         };
-        // The node of the VM also finds a snapshot in its own trash, and a recovery can use the replica only from there.
+        // A replica on the VM's own node may go to the trash. That node also searches its trash for snapshots, and a
+        // recovery can use this replica only from the trash.
         if self.node_of_disk(disk) == Some(node) {
             return Vec::new();
         }
@@ -63,7 +65,8 @@ impl State {
         self.keep_snapshots(vm, &[]);
     }
 
-    /// Lists only those snapshots of a VM that its new node has. The others come back when they are collected.
+    /// Removes from a VM's list the snapshots that are not `present` on its node, and ends the salvages of the present
+    /// ones. A removed snapshot returns to the list when the node has fetched it.
     pub(crate) fn keep_snapshots(&mut self, vm: VmId, present: &[PointId]) {
         if let Some(points) = self.points.vms.get_mut(&vm) {
             points

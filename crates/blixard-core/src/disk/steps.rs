@@ -16,7 +16,7 @@ pub enum DiskStep {
     Release(DiskId, VmId),
     /// Keep the replicas of a group up to date.
     Replicate(DiskId),
-    /// Report the replicas of an own group that fall behind.
+    /// Report the replicas that fall behind, for a group whose disks are on this node.
     Watch(DiskId),
     /// Promote the replicas of a group that wait for that.
     Promote(DiskId),
@@ -24,7 +24,7 @@ pub enum DiskStep {
     Delete(DiskId),
     /// Save the disks that a failover has left here as a snapshot, and turn them into a replica.
     Salvage(PointId),
-    /// Get that snapshot from the old node of an own VM.
+    /// Fetch the snapshot of a salvage from the old node of a VM that is now on this node.
     Collect(PointId),
     /// Turn the files that a migration has left here into a replica.
     Vacate(PointId),
@@ -90,20 +90,23 @@ fn adjust_for_salvages(state: &State, me: NodeId, steps: &mut BTreeSet<DiskStep>
         }
         let own_disk = DiskId::of_vm(salvage.vm);
 
-        // The node would report a snapshot in its trash as lost, although the VM may yet be restored from there.
+        // An earlier snapshot (one with a name) may be in this node's trash, and the step would report it as lost. So
+        // the step waits while the VM's disk is missing or unreachable: a user may still restore the VM from that
+        // trash.
         let may_come_back = salvage.name.is_some() && state.needs_its_copies(own_disk);
         if !may_come_back {
             steps.insert(DiskStep::Salvage(*id));
         }
 
-        // Nothing may delete the snapshot before it is collected, or use the folders that the disks will get.
+        // The replica must not be deleted before the VM's node has fetched the snapshot. Until the old disks are saved,
+        // no step may use the replica folders into which those disks will move.
         steps.remove(&DiskStep::Delete(own_disk));
         if salvage.saved.is_none() {
             for disk in salvage.disks() {
                 steps.remove(&DiskStep::Delete(disk));
                 steps.remove(&DiskStep::Replicate(state.group_id_of(disk)));
             }
-            // A VM that returns at once must not have its new disk taken for the old one.
+            // If the VM fails back to this node at once, the salvage would mistake the promoted disk for the old one.
             steps.remove(&DiskStep::Promote(own_disk));
         }
     }

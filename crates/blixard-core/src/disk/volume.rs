@@ -38,13 +38,15 @@ pub struct Storage {
     /// Files that failovers have left on old nodes, by the id of the promotion. That is also the id of their snapshot.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub salvages: BTreeMap<PointId, Salvage>,
-    /// Snapshots that no user has deleted, and that only a trash may still have. From feature level 4 on.
+    /// Snapshots that were found on no node, although no user has deleted them. The trash of a node may still have
+    /// them. From feature level 4 on.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) lost_snapshots: BTreeMap<VmId, Vec<Snapshot>>,
     /// Containers whose root disks are being deleted for another image, at feature level 4.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) updates: BTreeMap<VmId, Update>,
-    /// First image of each container that has had or is getting another one. Its copies without a stamp lie on that image.
+    /// First image of each container that has changed its image, or is changing it. Copies of its root disk that have
+    /// no stamp are based on that image.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) first_images: BTreeMap<VmId, ImageId>,
 }
@@ -65,7 +67,7 @@ pub(crate) struct Update {
 pub struct Salvage {
     /// The VM.
     pub vm: VmId,
-    /// Its old placement.
+    /// Its old placement. For an earlier snapshot, `at.node` is the node that is asked for the snapshot next.
     pub at: Placement,
     /// Instant of the point from which it has continued, by the clock of the old node.
     pub point_at: UnixMs,
@@ -73,10 +75,11 @@ pub struct Salvage {
     pub volumes: BTreeMap<DiskId, PointVolume>,
     /// The snapshot, once the old node has it.
     pub saved: Option<Point>,
-    /// Name of a snapshot that the VM had before the failover.
+    /// Name of a snapshot that the VM had before the failover. `None` if the record is for the disks that the old node
+    /// has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<SnapshotName>,
-    /// Authority that the guest trusted at the failover, from feature level 4 on.
+    /// Authority for logins that the guest trusted at the failover, from feature level 4 on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub login: Option<PointLogin>,
     /// Nodes that turned out to lack the snapshot with that name.
@@ -97,14 +100,15 @@ pub struct Volume {
     pub serial: VolumeName,
     /// Time of its creation.
     pub created_at: UnixMs,
-    /// Node that has its file, or makes it. It has none before its first VM has one, and after that node was removed.
+    /// Node that has its file, or makes it. `None` until the volume's first VM is placed, and after the node was
+    /// removed.
     pub node: Option<NodeId>,
     /// True once a node has made its file. From then on, no node creates it.
     pub is_made: bool,
     /// VM that lists the volume, or whose guest may still use it.
     pub vm: Option<VmId>,
-    /// Number of times that a VM has released it, or that a copy has replaced it. Otherwise, its content changes only
-    /// while a VM has it.
+    /// Number of times that a VM has released the volume, or that a copy has replaced it. While no VM has the volume,
+    /// an unchanged number means unchanged content.
     pub releases: u64,
     /// Image that its file begins as a copy of, until the file is made.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -150,7 +154,7 @@ pub struct Promotion {
 pub struct Failover {
     /// Id of the VM or volume.
     pub group: DiskId,
-    /// Node that it must have now.
+    /// Node that the VM or volume is expected to have. Apply rejects the command if the node has changed.
     pub from: Option<NodeId>,
     /// The promotion.
     pub to: Promotion,
@@ -183,7 +187,8 @@ pub enum StorageReport {
         /// True if they have one.
         is_whole: bool,
     },
-    /// The node has deleted what a replica in this state asked for.
+    /// The node has deleted the files of a replica. The value is the state that the node acted on: `Dropped` or
+    /// `Retired`.
     Deleted(DiskId, Replica),
     /// The node has promoted its replicas.
     Promoted {
@@ -191,7 +196,7 @@ pub enum StorageReport {
         id: PointId,
         /// Snapshots of which the replica of a VM had a copy.
         snapshots: Vec<PointId>,
-        /// Authority that the guest trusted at the replica's point.
+        /// Authority for logins that the guest trusted at the replica's point.
         login: Option<PointLogin>,
     },
     /// A replica of one of the node's VMs or volumes has fallen behind, or has caught up.
@@ -203,7 +208,8 @@ pub enum StorageReport {
         /// True if it has fallen behind.
         is_behind: bool,
     },
-    /// The old node of a VM has turned its disks into a replica. It has a snapshot unless the failover has lost nothing.
+    /// The old node of a VM has turned its disks into a replica. The point is the snapshot of their last writes, or
+    /// `None` if the failover has lost no write.
     Salvaged(PointId, Option<Point>),
     /// The old node of a VM has no snapshot of its disks, for this reason.
     NotSalvaged(PointId, String),

@@ -233,7 +233,7 @@ fn is_part_of_key(part: &str) -> bool {
             .all(|c| c.is_ascii_alphanumeric() || matches!(c, '_' | '.' | '-'))
 }
 
-/// Returns true for the name of a file or folder. An empty name, `.` and `..` are none.
+/// Returns true for the name of a file or folder. Rejects an empty name, and a name of only dots.
 fn is_part_of_path(part: &str) -> bool {
     let is_allowed = part
         .chars()

@@ -217,7 +217,8 @@ pub struct AuditEntry {
 
 impl AuditEntry {
     /// Returns the name of what was requested, such as `rename vm`. Several kinds of request share the operation
-    /// [`AuditOperation::ChangeSettings`], because older releases cannot decode a new one. Their objects differ.
+    /// [`AuditOperation::ChangeSettings`], because older releases cannot decode a new variant. The first words of
+    /// `object` tell these kinds apart.
     pub fn action(&self) -> String {
         let words: Vec<&str> = self.object.split(' ').collect();
         let action = match words[..] {

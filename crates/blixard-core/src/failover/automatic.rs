@@ -14,9 +14,11 @@ use crate::state::VmSet;
 use crate::vm::{Placement, Rpo, Vm};
 use crate::{DiskId, EventKind, NodeId, PointId, State, UnixMs, VmId};
 
-/// Voters below which the loss of a host can end the majority, so that a lease would only pause guests.
+/// Fewest voters with which VMs get protection. With fewer, the loss of one host can end the majority. No failover is
+/// possible then, so a lease would only pause guests.
 pub(super) const VOTERS_MIN: usize = 3;
-/// A node is set aside while it was lost this often within this time.
+/// A node that was lost `SET_ASIDE_LOSSES` times within the last `SET_ASIDE_MS` is set aside: it gets VMs and replicas
+/// only if no other node can take them.
 const SET_ASIDE_LOSSES: usize = 3;
 const SET_ASIDE_MS: u64 = 600_000;
 /// Age of a replica whose host has rebooted since its last point.
@@ -34,7 +36,7 @@ pub struct CopyAge {
     /// gives an estimate.
     #[doc(hidden)]
     pub fenced_ms: Option<u64>,
-    /// Its place among the copies of its disks.
+    /// Sort key among the copies of the same disks. A higher rank is a better copy.
     rank: CopyRank,
     /// True if it has every write.
     is_complete: bool,
@@ -73,9 +75,10 @@ impl CopyAge {
         other_writes.is_some() && own_writes >= other_writes
     }
 
-    /// Returns the reason why a VM may not fail over to this replica by itself.
+    /// Returns the reason why an automatic failover may not use this replica: it may lack more writes than `limit`
+    /// allows.
     fn refusal(self, vm: &Vm, limit: Rpo, estimated_fenced_ms: u64) -> Option<String> {
-        // The guest has written nothing since the fence.
+        // The guest has written nothing since the fence, so that part of the replica's age loses no data.
         let fenced_ms = self.fenced_ms.unwrap_or(estimated_fenced_ms);
         if self.is_complete || self.age_ms <= limit.ms().saturating_add(fenced_ms) {
             return None;
@@ -108,7 +111,8 @@ pub(super) struct Planner<'a, 'b> {
 }
 
 impl State {
-    /// Describes the replica of a VM from the answer of its node. `age_ms` is none if that node does not know the age.
+    /// Describes the replica of a VM from the answer of its node. `age_ms` is `None` if that node does not know the
+    /// age.
     #[doc(hidden)]
     pub fn copy_age(&self, vm: VmId, point: &ReplicaPoint, age_ms: Option<u64>) -> CopyAge {
         let group = self.group_for_failover(DiskId::of_vm(vm));
@@ -148,7 +152,7 @@ impl State {
 
     /// Returns the nodes that were lost several times lately. They get VMs and replicas only if no other node can.
     pub fn nodes_set_aside(&self, now: UnixMs) -> BTreeSet<NodeId> {
-        // A cluster that has never protected a VM places VMs as earlier releases did.
+        // Without any lease, the cluster has never protected a VM. Such a cluster sets no node aside.
         if self.availability.leases.is_empty() {
             return BTreeSet::new();
         }
@@ -198,7 +202,8 @@ impl State {
             .plan(self.movable_vms(lost))
     }
 
-    /// Returns the command for a planned failover, unless the state already has the reason why there is none.
+    /// Returns the command for a planned failover, or the command that records why none is possible. `None` if the
+    /// state already has that reason, or if the VM is not protected.
     #[doc(hidden)]
     pub fn step_of_failover(
         &self,
@@ -331,7 +336,7 @@ impl<'a, 'b> Planner<'a, 'b> {
     /// Checks that a node can restart a VM. Returns how well the VM fits, and the replica unless the VM needs none.
     fn check_node(&self, vm: &Vm, node: NodeId) -> Result<(Fit, Option<CopyAge>), String> {
         let state = self.state;
-        // A user has asked for the saved guest, and only a user may give its memory up.
+        // A failover would lose the saved memory of a suspended VM. Only a user may accept that.
         if state.moves.suspended.contains_key(&vm.id) {
             let name = &vm.name;
             return Err(format!(

@@ -23,8 +23,9 @@ fn check_length(length_ms: u64) -> Checked {
 }
 
 impl State {
-    /// Checks that the node of a VM may hand it to another one, given the holder in the node's permit. A copy of a data
-    /// directory may not while the original can execute the guest.
+    /// Checks that the node of a VM may migrate the VM away. `holder` is the holder in that node's permit. For a
+    /// protected VM, it must be the holder of the lease. Otherwise the caller may be a copy of the data directory,
+    /// while the original still executes the guest.
     pub fn check_handover(&self, vm: VmId, holder: Option<HolderId>) -> Result<(), &'static str> {
         let is_enforced = self
             .availability
@@ -60,7 +61,8 @@ impl State {
 
     /// Begins the promotion of a copy that may lack writes.
     pub(crate) fn replace_by_copy(&mut self, disk: DiskId, promotion: Promotion) {
-        // No other replica may count as having all data because it had the earlier content.
+        // The promotion changes the volume's content. Raising `releases` keeps a replica of the earlier content from
+        // counting as current.
         if let Some(volume) = self.storage.volumes.get_mut(&disk)
             && self.level >= FeatureLevel::FOURTH
         {
@@ -83,6 +85,7 @@ pub(crate) fn change_availability(
             length_ms,
         } => {
             check_length(length_ms)?;
+            // Only checks that the lease still has this epoch.
             lease::lease_mut(state, node, epoch)?;
             let epoch = state.next_number();
             let fenced_at = holder.is_none().then_some(at);
@@ -102,7 +105,8 @@ pub(crate) fn change_availability(
                     "one of its nodes was fenced",
                 );
             }
-            // The new holder may have a guest of its own, from a copy of the data directory.
+            // Cancel the migrations of protected VMs away from this node. The new holder may be a copy of the data
+            // directory, with its own guest of such a VM.
             let protected = state.availability.protections.clone();
             let is_handed_over = |vm, migration: &Migration| {
                 protected
@@ -134,7 +138,7 @@ pub(crate) fn change_availability(
         AvailabilityChange::Protect(id) => {
             let vm = state.vms.get(&id).ok_or(Rejection::UnknownVm)?;
             let is_new = state.has_ha(vm) && !state.availability.protections.contains_key(&id);
-            // The new node of a move may have prepared a guest without the lease.
+            // The target node of a migration may already have prepared a guest that does not depend on the lease.
             state.check_not_moving(id)?;
             state.add_lease(
                 vm.placement
@@ -207,7 +211,8 @@ fn evict(state: &mut State, id: VmId, epoch: u64) -> Checked {
     protection.is_evicted = true;
     protection.obstacle = None;
 
-    // A guest without its disk cannot shut down in order.
+    // A guest without its disk cannot shut down cleanly, so it gets no time for that. The new run ends the present
+    // guest, and the node launches no other while the VM is evicted.
     if let Some(vm) = state.vms.get_mut(&id) {
         vm.desired.stop_timeout_ms = 0;
         vm.begin_run();

@@ -1,4 +1,5 @@
-//! Finds the protections that a change would end, so that a command can say so first.
+//! Finds the protections that a change would end, so that a client can warn the user before making the change. Here, a
+//! protection is HA, replication, a schedule of backups or snapshots, or a lock.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -35,7 +35,8 @@ impl ProtectionGap {
 }
 
 impl State {
-    /// Returns an entry for each selected VM with `ha`: none if it is protected, otherwise the reason.
+    /// Returns an entry for each selected VM with `ha`: `None` if the VM is protected, otherwise the reason why it is
+    /// not.
     pub fn protection_gaps(
         &self,
         is_selected: impl Fn(&Vm) -> bool,
@@ -76,12 +77,14 @@ fn rehearse_losses(state: &State, vms: &[&Vm]) -> BTreeMap<VmId, PlannedFailover
     failovers
 }
 
-/// Stands for any replica. The state does not know the ages of replicas, only which replicas have fallen behind.
+/// Returns a replica of age 0 for any VM and node. The state does not know the ages of replicas. It knows only which
+/// replicas have fallen behind, and `gap_of_replicas` checks that.
 fn fresh_copy(_: VmId, _: NodeId) -> Option<CopyAge> {
     Some(CopyAge::new(UnixMs(0), 0))
 }
 
-/// Returns the reason why no failover of a VM with `ha` is possible, so that its guest need not depend on a lease.
+/// Returns the reason why no failover of a VM with `ha` is possible. Such a VM gets no protection, because a lease
+/// could only pause its guest.
 pub(super) fn lacks_for_failover(state: &State, vm: &Vm, voters: usize) -> Option<ProtectionGap> {
     let name = &vm.name;
     if voters < VOTERS_MIN {

@@ -143,7 +143,8 @@ impl State {
         }
 
         refusals.extend(advice_on_volumes(self, group));
-        // A failover may have overtaken a restore on that node, whose entry is then still in the trash.
+        // The node that lacks files may have been restoring an entry of its trash when a failover interrupted that. The
+        // entry is then still in the trash.
         if lacks_files && !from_answers && self.level >= FeatureLevel::FOURTH {
             refusals.push(copies::advice_on_trash(name));
         }
@@ -212,7 +213,8 @@ fn is_suspended(state: &State, group: &DiskGroup) -> bool {
         .is_some_and(|vm| state.moves.suspended.contains_key(&vm))
 }
 
-/// Names the way to fail over with a VM's own disk alone, if a node has that.
+/// Returns the advice to detach the volumes, if the group has volumes and a node has a whole replica of the VM's own
+/// disk.
 fn advice_on_volumes(state: &State, group: &DiskGroup) -> Option<String> {
     if group.disks.len() < 2 || !state.has_whole_replica(group.id) {
         return None;

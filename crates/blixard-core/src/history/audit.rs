@@ -42,7 +42,8 @@ pub(crate) fn audit_entry(state: &State, command: &Command) -> Option<AuditEntry
 
 /// Stores an entry with the outcome of its command.
 pub(crate) fn keep_entry(state: &mut State, entry: AuditEntry, outcome: &Outcome) {
-    // A rejected admission or report of an operation is only a claim of its sender. No client requested it.
+    // Rejected requests to join are left out, because any key can send any number of them. So is a rejected report of a
+    // node's own operation: it only claims that a client has requested something.
     let is_claim = (entry.deed == AuditOperation::AdmitNode || entry.deed.is_of_one_node())
         && outcome.is_err();
     if is_claim || state.cluster.is_none() {
@@ -310,7 +311,7 @@ fn audited_operation(state: &State, command: &Command) -> Option<(AuditOperation
         // An operation that needs other nodes is audited with its own command, not by a report of one node.
         Change::RecordDeed { deed, .. } if !deed.is_of_one_node() => return None,
         Change::RecordDeed { deed, object, .. } => (*deed, object.clone()),
-        // Any other sender only claims that the client has done this.
+        // Only the member that has served the access may report it. A report of any other sender gets no entry.
         Change::RecordAccess { node, access, .. }
             if command.by == Actor::Node(*node) && state.nodes.contains_key(node) =>
         {

@@ -337,6 +337,7 @@ fn pruning_event(
         return None;
     };
     let has_failed_before = state.points_of(id).retention_failure.is_some();
+    // Without a deletion, only a new failure is worth an event.
     if pruning.deleted == 0 && (pruning.failure.is_none() || has_failed_before) {
         return None;
     }
@@ -357,7 +358,7 @@ fn removal_events(state: &State, node: NodeId, force: bool) -> Vec<EventKind> {
             vm: vm.name.clone(),
             node,
         });
-    // More would only evict each other from the events.
+    // The history keeps only `EVENTS_MAX` events, so one removal may fill at most half of it.
     [EventKind::NodeRemoved { node, force }]
         .into_iter()
         .chain(lost.take(EVENTS_MAX / 2))
@@ -455,7 +456,8 @@ fn note_events(state: &State, command: &Command, note: &Note) -> Vec<EventKind> 
             vec![EventKind::NodeBack { node: *node }]
         }
         Note::Started { adopted } => {
-            // A node repeats this note when the answer was lost, with the same time.
+            // A node repeats this note if it gets no answer. The repetition has the same `at`, and must not add the
+            // events again.
             let started = EventKind::NodeStarted { node: me };
             if history
                 .events
@@ -488,6 +490,7 @@ fn note_events(state: &State, command: &Command, note: &Note) -> Vec<EventKind> 
                 retrying: *retrying,
             }]
         }
+        // The guard holds if the path has changed: it was indirect and is now direct, or the reverse.
         Note::Path { to, is_direct } if history.indirect_peers(me).contains(to) == *is_direct => {
             vec![EventKind::PathChanged {
                 node: me,

@@ -4,7 +4,8 @@ use crate::cluster::Architecture;
 use crate::{NodeId, State};
 
 impl State {
-    /// Returns the architecture of a node's guests. A node for ARM64 offers no processors until the state has its own.
+    /// Returns the architecture of a node's guests, or the default, x86-64, if the node has not reported it. An ARM64
+    /// node offers no vCPUs until the state has its architecture, so it gets no VM by that default.
     pub fn architecture_of_node(&self, node: NodeId) -> Architecture {
         let hypervisor = self.moves.hypervisors.get(&node);
         hypervisor
@@ -12,7 +13,8 @@ impl State {
             .unwrap_or_default()
     }
 
-    /// Returns the architecture for an image that is published for both: ARM64 if all hosts with guests have that.
+    /// Returns the architecture to choose for an image that is published for both: ARM64 if all hosts that can run
+    /// guests are ARM64, otherwise x86-64.
     pub fn usual_architecture(&self) -> Architecture {
         let all = self.moves.hypervisors.values();
         let mut with_guests = all

@@ -8,7 +8,7 @@ use crate::{NodeId, PoolName, State};
 /// Reason why a host cannot run a VM, however much room it has.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Unfit {
-    /// The node is new, and still tries its abilities.
+    /// The node is new, and has not reported its abilities yet.
     Unreported,
     CpuModel(String),
     /// A node below feature level 4 lacks this package.
@@ -120,7 +120,8 @@ impl State {
             }
         }
 
-        // A host converts the variables for its own firmware, if they fit.
+        // A host converts the VM's UEFI variables to the format of its own firmware. That fails if they need more space
+        // than its largest firmware has.
         let sizes = host.firmware_sizes(definition.hardware.needs_secure_firmware());
         if has_uefi
             && let Some(run) = self.runs.reports.get(&vm.id)
@@ -134,8 +135,8 @@ impl State {
     }
 }
 
-/// Returns true for a node whose first report is due. Below feature level 4 and without real guests, no node has
-/// abilities, and all count as able.
+/// Returns true if a node has not reported its hypervisor yet, although other nodes have reported abilities. Below
+/// feature level 4, and with the fake driver, no node reports abilities, so every node counts as able.
 fn is_unreported(state: &State, node: NodeId) -> bool {
     let hypervisors = &state.moves.hypervisors;
     !hypervisors.contains_key(&node)
@@ -179,7 +180,8 @@ fn is_needed(feature: HostFeature, definition: &VmDefinition, has_uefi: bool) ->
     let is_secure = hardware.needs_secure_firmware();
     match feature {
         HostFeature::Guests => true,
-        // Both have a substitute. A card that cannot use it asks for the network `private`.
+        // Emulation replaces KVM, and the user-mode network replaces the router. A card that must have the router names
+        // the network `private`, which `check_host` checks separately.
         HostFeature::Kvm | HostFeature::Router => false,
         HostFeature::Uefi => has_uefi && !is_secure,
         HostFeature::SecureBoot => is_secure,

@@ -48,7 +48,7 @@ impl State {
             ));
         }
 
-        // Linux chooses its way into the kernel and its defences by the vendor, at its boot.
+        // At boot, Linux chooses its system call instruction and its CPU mitigations by the CPU vendor.
         if let Some(own) = here.and_then(|here| here.abilities.as_ref())
             && let Some(host) = &there.abilities
             && run.accelerator == KVM
@@ -195,7 +195,7 @@ fn check_processor(here: Option<&Hypervisor>, there: &Hypervisor) -> Result<(), 
         return if has_same_name { Ok(()) } else { Err(other) };
     };
 
-    // Microcode, firmware and kernel take features away from equal processors.
+    // Even processors of one model can differ in features, because microcode, firmware and kernel disable some.
     let lacked = Vec::from_iter(own.cpu_features.difference(&host.cpu_features));
     if !lacked.is_empty() {
         return Err(format!(
@@ -203,7 +203,8 @@ fn check_processor(here: Option<&Hypervisor>, there: &Hypervisor) -> Result<(), 
             listed(lacked.into_iter())
         ));
     }
-    // A newer QEMU knows more features of the same processor. On another processor, they would appear in the guest.
+    // The target may list more features. With the same processor name, that only means that its QEMU is newer and knows
+    // more of them. With another processor, the extra features would appear in the running guest.
     let is_equal = own.cpu_features == host.cpu_features;
     if own.address_bits == host.address_bits && (has_same_name || is_equal) {
         Ok(())

@@ -1,6 +1,6 @@
 //! The abilities of hosts, and the hardware that each guest has got from its host.
 //!
-//! A node tries its abilities, and reports them in its [`Hypervisor`]. Placements, replicas, failovers and migrations
+//! A node probes its abilities, and reports them in its [`Hypervisor`]. Placements, replicas, failovers and migrations
 //! all decide by `State::check_host`.
 //!
 //! ```text

@@ -26,7 +26,7 @@ pub struct HostAbilities {
     pub cpu_features: BTreeSet<String>,
     /// Width of the processor's physical addresses.
     pub address_bits: u32,
-    /// Possible subnets of guests into which it has a route.
+    /// Subnets that the private network could use, and into which the host already has a route.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub routed_subnets: BTreeSet<Subnet>,
 }
@@ -188,7 +188,7 @@ pub struct Hypervisor {
     /// True if the host has no UEFI firmware with Secure Boot and its keys.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_secure_boot: bool,
-    /// All else that the host can do, from feature level 4 on. A node without real guests reports nothing.
+    /// All else that the host can do, from feature level 4 on. `None` for a node with the fake driver.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub abilities: Option<Box<HostAbilities>>,
     /// Architecture of its guests.

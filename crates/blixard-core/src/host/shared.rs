@@ -8,7 +8,7 @@ use crate::cluster::{Architecture, FeatureLevel};
 use crate::vm::{Vm, VmDefinition};
 use crate::{NodeId, State};
 
-/// QEMU's models for `cluster`, best first. Processors of either maker can run the last ones.
+/// QEMU's CPU models from which `--cpu cluster` chooses, best first. Both Intel and AMD can run the last ones.
 const SHARED_MODELS: [&str; 18] = [
     "GraniteRapids",
     "SapphireRapids",
@@ -29,7 +29,7 @@ const SHARED_MODELS: [&str; 18] = [
     "Penryn",
     "kvm64",
 ];
-/// Features with which a guest defends itself against speculative execution. Many of QEMU's models lack them.
+/// CPU features that mitigate attacks on speculative execution. Many of QEMU's CPU models lack them.
 const DEFENCES: [&str; 14] = [
     "amd-ssbd",
     "amd-stibp",
@@ -51,7 +51,7 @@ const NESTING: [&str; 2] = ["svm", "vmx"];
 const FAST_NESTING: [&str; 2] = ["npt", "nrip-save"];
 
 impl State {
-    /// Returns the newest version of the PC that all hypervisors for x86-64 have, if they share one.
+    /// Returns the newest machine type that all hypervisors for x86-64 have, if they share one.
     pub fn shared_machine_type(&self) -> Option<&String> {
         self.shared_machine_type_for(Architecture::Amd64)
     }
@@ -68,7 +68,7 @@ impl State {
             .find(|name| *name != MICROVM && lists.iter().all(|types| types.contains(name)))
     }
 
-    /// Returns the named CPU model with which a VM starts on a node, or none for the default of its accelerator.
+    /// Returns the named CPU model with which a VM starts on a node, or `None` for the default of its accelerator.
     pub fn cpu_model_on(&self, node: NodeId, definition: &VmDefinition) -> Option<String> {
         let model = definition.cpu.as_ref()?;
         if !model.is_cluster() {
@@ -134,13 +134,14 @@ fn features_for_kvm(state: &State, node: NodeId, vm: &Vm) -> BTreeMap<String, bo
         features.extend(NESTING.map(|name| (name.to_owned(), false)));
     }
 
-    // The host's own processor has all other features.
+    // Without a named CPU model, the guest gets the host's processor with all its features, so nothing is added.
     let (Some(own), Some(model)) = (
         state.abilities_of(node),
         state.cpu_model_on(node, &definition),
     ) else {
         return features;
     };
+    // Add only the mitigations that every host of this vendor with this model has, so that the guest can migrate.
     let mut added = Vec::from(DEFENCES);
     for other in hypervisors_for(state, Architecture::Amd64) {
         if let Some(host) = &other.abilities

@@ -6,7 +6,7 @@ use crate::{ImageId, State, VmId};
 
 #[doc(hidden)]
 impl State {
-    /// Returns the image below the copy of a VM's own disk that has this stamp, or none.
+    /// Returns the base image of a copy of a VM's own disk. `stamp` is the stamp of that copy, if it has one.
     pub fn image_below(&self, vm: &Vm, stamp: Option<&Stamp>) -> ImageId {
         let stamped = stamp.and_then(Stamp::image);
         let first = self.storage.first_images.get(&vm.id).copied();

@@ -74,8 +74,8 @@ impl State {
             .count()
     }
 
-    /// Checks that a node may delete its copy of an image, as far as replicas can know. Returns the number of [other
-    /// copies](Self::copies_elsewhere).
+    /// Checks that a node may delete its copy of an image, as far as the replicated state knows: only the node knows
+    /// its pins. Returns the number of [other copies](Self::copies_elsewhere).
     ///
     /// # Errors
     /// The reason why the node has to keep it.

@@ -138,7 +138,7 @@ impl State {
     }
 }
 
-/// Adds an image that all projects share, also one that only some have had.
+/// Adds an image that all projects share. If only some projects have had the same content, it becomes shared.
 pub(crate) fn add_image(state: &mut State, image: &Image, at: UnixMs) -> Outcome {
     check_new_image(state, image)?;
     if state.images.len() < IMAGES_MAX || state.images.contains_key(&image.id) {
@@ -316,8 +316,8 @@ pub(crate) fn report_copy(state: &mut State, id: ImageId, node: NodeId, present:
     Ok(Answer::Done)
 }
 
-/// Records what a boot reads. Two nodes may report a boot at the same time. The second gets the same answer as the
-/// first.
+/// Records what a boot reads. Two nodes may report a boot at the same time, so a record that is no better than the
+/// stored one is ignored without an error.
 pub(crate) fn record_boot(state: &mut State, id: ImageId, record: &BootRecord) -> Outcome {
     check(
         record,

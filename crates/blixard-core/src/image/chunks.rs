@@ -39,7 +39,7 @@ impl Fingerprint {
 pub struct Chunk {
     /// Length, in bytes.
     pub bytes: u64,
-    /// Fingerprint of the content; none when the chunk contains only zeros.
+    /// Fingerprint of the content; `None` when the chunk contains only zeros.
     pub print: Option<Fingerprint>,
 }
 
@@ -141,7 +141,7 @@ impl ChunkIndex {
         encoded.extend_from_slice(&self.blob.0);
         write_number(&mut encoded, self.blob_bytes);
         for chunk in &self.chunks {
-            // The shift loses no bit, because no chunk has 2^63 bytes.
+            // The lowest bit marks a run of zeros. The shift loses no bit, because no chunk has 2^63 bytes.
             write_number(
                 &mut encoded,
                 chunk.bytes << 1 | u64::from(chunk.print.is_none()),

@@ -85,7 +85,8 @@ impl State {
     /// another node for the copy.
     pub fn plan_space_reports(&self, node: NodeId, now: UnixMs) -> BTreeSet<ImageId> {
         let reports = space_reports(self);
-        // More reports would only evict each other from the events.
+        // Each report becomes an event, and the history keeps only `EVENTS_MAX` events. More reports would evict the
+        // earlier ones that `is_lasting` needs.
         if reports.len() > EVENTS_MAX / 4 {
             return BTreeSet::new();
         }

@@ -66,7 +66,8 @@ impl State {
         }))
     }
 
-    /// Returns true if a name does not mean the image of a VM. A shared image can have two names in one project.
+    /// Returns true if `name` does not refer to the present image of a VM. Comparing names is not enough, because a
+    /// shared image can have two names in one project.
     #[doc(hidden)]
     pub fn is_other_image(&self, vm: &Vm, name: &ImageName) -> bool {
         let named = self.image_in(vm.name.project(), name);
@@ -137,7 +138,8 @@ pub(super) fn make_way_for_shared(state: &mut State, image: &Image) {
     let namesake = state.image_named(&image.name);
     let namesake = namesake.filter(|other| other.id != image.id);
 
-    // The catalog refuses a second shared name for a content, and a second shared content for a name.
+    // Only images of single projects are renamed. If the content or the name is shared already, `add_to_catalog`
+    // rejects a conflict.
     let private = &state.teams.image_projects;
     let is_shared_already = is_known && !private.contains_key(&image.id);
     let has_shared_namesake = namesake.is_some_and(|other| !private.contains_key(&other.id));
@@ -154,8 +156,8 @@ pub(super) fn make_way_for_shared(state: &mut State, image: &Image) {
     }
 }
 
-/// Makes up a name for a shared image in each project that has its name for another image. So the name that a project
-/// has for an image always leads to that image.
+/// Makes up a name for a shared image in each project that already uses the image's name for another image. Otherwise
+/// that project could not refer to the shared image.
 pub(super) fn name_hidden_image(state: &mut State, image: &Image) {
     let others = state.teams.image_names.values().flatten();
     let hiding = others.filter(|(project, name)| {

@@ -31,6 +31,7 @@ pub(crate) const SITES_MAX: usize = 16;
 const REFUSED_FOR_MS: u64 = 3600 * 1000;
 
 impl Starts {
+    /// Returns the counts as of `now`. After one period, `recent` becomes `before`. After two, both are 0.
     fn at(self, now: UnixMs) -> Self {
         match now.since_ms(self.since) / STARTS_SPAN_MS {
             0 => self,

@@ -30,7 +30,8 @@ impl VmPoints {
         }
     }
 
-    /// Ends a verification that a scheduled backup has overtaken. It would begin anew after each backup.
+    /// Fails a verification that is still pending when the next scheduled backup is added. The verification would
+    /// otherwise start over after each backup, and never end.
     fn end_late_verification(&mut self, at: UnixMs) {
         if self.jobs.iter().any(|job| job.task.is_verification()) {
             let reason = "it has not ended before the next backup: run `blixard backup verify`";
@@ -69,7 +70,8 @@ impl VmPoints {
 }
 
 impl State {
-    /// Keeps a VM off. It counts as started from now on, because its disk will have the data of a guest.
+    /// Keeps a VM off for a restore. The VM counts as started (`run` is at least 1) from now on, because its disk will
+    /// have the data of a guest.
     pub(crate) fn hold_for_restore(&mut self, id: VmId) {
         let Some(vm) = self.vms.get_mut(&id) else {
             return;
@@ -132,12 +134,13 @@ pub(crate) fn cancel_points(
         match job.task {
             // The VM's node may have stored a part of the snapshot, or all.
             JobKind::Snapshot(_) => {
+                // The deletion needs its own id. The core has no randomness, so it inverts the snapshot's id.
                 let deletion = PointId(job.id.0.map(|byte| !byte));
                 points
                     .jobs
                     .push(Job::new(deletion, JobKind::DeleteSnapshot(job.id)));
             }
-            // Without a failure, the schedule would repeat it at once.
+            // Record a failure. Otherwise the schedule would start the backup again at once.
             JobKind::ScheduledBackup(_) => {
                 points.backup_failure = Some(BackupFailure {
                     at,
@@ -154,7 +157,8 @@ pub(crate) fn cancel_points(
     Ok(Answer::Done)
 }
 
-/// Ends the job of a restore, if it has one. Its node may have replaced the disks just before.
+/// Ends the job of a restore, if the job is still pending. The VM's node may have replaced the disks just before, so it
+/// has to read their stamps again.
 pub(crate) fn cancel_restore(state: &mut State, vm: VmId, job: PointId) {
     if state.job(vm, job).is_none() {
         return;

@@ -63,7 +63,8 @@ impl State {
                     .into());
                 }
                 self.check_room_for_snapshot(vm)?;
-                // No user would see this rejection. The job fails instead, which the cluster reports.
+                // No user would see the rejection of a scheduled snapshot. So `check_accepted_snapshot` checks the
+                // cluster's limit later, and fails the job, which the cluster reports.
                 if job.schedule.is_some() {
                     return Ok(());
                 }
@@ -117,6 +118,7 @@ impl State {
         if job.schedule.is_none() {
             return Ok(());
         }
+        // The count includes the job itself.
         let others = count_all_snapshots(self).saturating_sub(1);
         check_limit(others, SNAPSHOTS_MAX, "snapshots")
     }

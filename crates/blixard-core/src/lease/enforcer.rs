@@ -11,8 +11,8 @@
 
 /// Time before the end of the lease at which the guest is paused.
 const PAUSE_MARGIN_MS: u64 = 500;
-/// Intervals at which the guard reads the permit: while much of the lease is left, and otherwise. Each read moves the
-/// timer, so the first leaves a slow guard most of a lease.
+/// Longest and shortest interval at which the guard reads the permit. The interval shrinks as the end of the lease
+/// nears. Each read moves the kill timer to the newest end, so a guard that stalls has most of a lease left.
 const LOOK_EVERY_MS: u64 = 1_000;
 const URGENT_LOOK_EVERY_MS: u64 = 50;
 
@@ -81,13 +81,14 @@ impl Enforcer {
         }
     }
 
-    /// Resumes the guest no more. The hypervisor has paused it for a migration.
+    /// Keeps the guest from being resumed until `end_hold`. The hypervisor has paused the guest for a migration.
     pub fn hold(&mut self) {
         self.is_held = true;
     }
 
     /// Lets a held guest continue, as far as the lease allows.
     pub fn end_hold(&mut self) {
+        // The hypervisor may have paused the guest while `guest` stayed `Running`. `has_retry` makes `steps` resume it.
         self.has_retry |= std::mem::take(&mut self.is_held);
     }
 
@@ -106,7 +107,7 @@ impl Enforcer {
         self.is_enforced && self.number == number
     }
 
-    /// Ends all protections up to this number. A request that was delayed cannot end a later one.
+    /// Ends all protections up to this number. So a delayed request cannot end a later protection.
     pub fn release(&mut self, number: u64) {
         if number >= self.number {
             self.number = number;

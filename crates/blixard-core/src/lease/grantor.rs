@@ -9,16 +9,18 @@ use super::record::{AvailabilityChange, Lease, LeaseRequest};
 use crate::limits::LEASE_MS_MAX;
 use crate::{HolderId, NodeId, State};
 
-/// Length of a lease without the time for elections, and the step by which lengths grow. Each new length is a write.
+/// Length of a lease without the time for elections, and the step to which lengths are rounded up. Each new length
+/// costs a Raft write, so the steps are coarse.
 const BASE_MS: u64 = 2_500;
 const STEP_MS: u64 = 500;
-/// Time between two confirmations of a leader beyond which it had no majority. It asks for one twice a second.
+/// A longer time between two confirmations of the leadership means that the leader had no majority. The leader asks for
+/// a confirmation twice a second.
 const STALL_MS: u64 = 1_000;
-/// Time without a leader, beyond two election timeouts, after which an election no longer explains it.
+/// Margin for an election, in addition to two election timeouts. A longer time without a leader counts as an outage.
 const ELECTION_MARGIN_MS: u64 = 1_500;
 /// Time for which no node is fenced after the majority was lost. Hosts return one by one after a common outage.
 const GRACE_MS: u64 = 60_000;
-/// Time for which a request for a longer lease keeps it from getting shorter again.
+/// Time for which the longest length that a holder has requested stays in force, although it now requests less.
 const LONGER_COUNTS_MS: u64 = 10_000;
 
 /// Returns the length of a lease that outlasts a few elections with this timeout.
@@ -48,8 +50,9 @@ pub struct LeaderContacts {
 }
 
 impl LeaderContacts {
-    /// Returns the last contact that could have renewed a lease of this length. A short one after a gap does not count:
-    /// at the end of an outage, the old leader is often heard just before an election replaces it.
+    /// Returns the last contact with a leader that could have renewed a lease of this length. After a gap of more than
+    /// `gap_ms_max`, contacts count only once they have lasted for `lease_ms`; until then, the start of the gap is
+    /// returned. At the end of an outage, the old leader is often heard just before an election replaces it.
     fn last_lasting_ms(self, gap_ms_max: u64, lease_ms: u64) -> Option<u64> {
         let last_ms = self.last_ms?;
         match self.gap_ms {
@@ -88,11 +91,12 @@ struct Grants {
     needed_since_ms: Option<u64>,
     /// Change of the holder that was decided. No grant follows it, whether or not its write succeeds.
     closing: Option<AvailabilityChange>,
-    /// Last request of another holder, with its time.
+    /// Last request of a holder other than the present one, as after a reboot of the host, with the time of the
+    /// request.
     candidate: Option<(LeaseRequest, u64)>,
-    /// Longest recent request of the holder, with its time.
+    /// Longest length that the holder has requested recently, and the time of that request.
     wanted: Option<(u64, u64)>,
-    /// Shorter length whose write may be under way.
+    /// Shorter length whose `SetLength` may be under way. Grants already keep to it, because it may commit at any time.
     shorter_ms: Option<u64>,
 }
 
@@ -122,7 +126,7 @@ impl Grants {
         }
         let needed_since_ms = self.needed_since_ms?;
 
-        // A node without a grant since it needs the lease has the time of one lease to ask for a grant.
+        // A node that has had no grant since it got protected VMs has the time of one lease to ask for a grant.
         let mut due_ms = self.ended_ms;
         if self.granted_ms < Some(needed_since_ms) {
             due_ms = due_ms.max(needed_since_ms + wait_ms(lease.length_ms));
@@ -138,14 +142,16 @@ impl Grants {
         Some(due_ms)
     }
 
-    /// Returns the next holder with the length of its lease, if the holder has to change. No holder means a fence.
+    /// Returns the next holder with the length of its lease, if the holder has to change. A next holder of `None` means
+    /// a fence.
     fn next_holder(
         &self,
         lease: &Lease,
         fence_ms: Option<u64>,
         now_ms: u64,
     ) -> Option<(Option<HolderId>, u64)> {
-        // A host that has rebooted in time keeps its VMs, and with them all their writes.
+        // A recent candidate takes precedence over a fence. So a host that has rebooted in time keeps its VMs, and with
+        // them all their writes.
         let is_free = lease.holder.is_none() || now_ms >= self.ended_ms;
         if let Some((request, asked_ms)) = self.candidate
             && is_free
@@ -159,7 +165,8 @@ impl Grants {
         None
     }
 
-    /// A lease gets shorter only when no longer grant is left, so a new leader can rely on the length in the state.
+    /// Returns the length to write to the state, if it has to change. A lease gets shorter only when no grant outlasts
+    /// the shorter length, so a new leader can rely on the length in the state.
     fn new_length_ms(&mut self, lease: &Lease, now_ms: u64) -> Option<u64> {
         let (wanted_ms, _) = self.wanted?;
         if wanted_ms < lease.length_ms && self.ended_ms <= now_ms + wait_ms(wanted_ms) {
@@ -190,7 +197,7 @@ impl Grantor {
         let gap_ms = self
             .confirmed_ms
             .map(|last_ms| now_ms.saturating_sub(last_ms));
-        // Most calls follow the last one at once, and look at no lease.
+        // Only the first confirmation, or one after a stall, can end an outage. All other calls skip the leases.
         if gap_ms.is_none_or(|gap_ms| gap_ms > STALL_MS) {
             for grants in self.nodes.values_mut() {
                 grants.stalled_ms += gap_ms.unwrap_or(0);
@@ -201,7 +208,8 @@ impl Grantor {
         term == self.term
     }
 
-    /// Begins the grace of the nodes for which the time since the last leader was an outage.
+    /// Decides for each node whether the time without a leader was an outage, and not just an election. If so, the node
+    /// is not fenced for `GRACE_MS`.
     fn note_outage(&mut self, state: &State, now_ms: u64, heard: LeaderContacts, usual_ms: u64) {
         self.outage_ends_ms
             .retain(|_, end_ms| now_ms < *end_ms + GRACE_MS);
@@ -213,7 +221,9 @@ impl Grantor {
 
         for (node, lease) in &state.availability.leases {
             let lease_ms = lease.length_ms.min(usual_ms);
-            // The loss of a leader explains a slow election, and must not delay the failover of its own VMs.
+            // The last leader gets a higher threshold: its own loss explains a slow election, and a grace would delay
+            // the failover of its VMs. For other nodes, the second term is two election timeouts, by the formula of
+            // `lease_ms`.
             let gap_ms_max = if last_leader == Some(*node) {
                 lease_ms
             } else {
@@ -239,7 +249,9 @@ impl Grantor {
         grants
     }
 
-    /// Returns the length for which a node gets its lease, counted from before it has sent the request.
+    /// Returns the length for which a node gets its lease, or `None` for a refusal. The node counts that length from
+    /// before it has sent the request. `arrived_ms` is the arrival of the request, and `now_ms` the time after a
+    /// majority has confirmed the leader.
     pub fn grant(
         &mut self,
         state: &State,
@@ -271,7 +283,8 @@ impl Grantor {
         let length_ms = request.length_ms.min(grants.length_ms(lease));
         grants.ended_ms = grants.ended_ms.max(arrived_ms + wait_ms(length_ms));
         grants.granted_ms = grants.granted_ms.max(Some(arrived_ms));
-        // The request may have waited for the majority.
+        // A request that has itself waited through a stall arrived before that stall, so the stall still puts off the
+        // fence.
         if now_ms <= arrived_ms + STALL_MS {
             grants.stalled_ms = 0;
         }
@@ -326,7 +339,8 @@ impl Grantor {
         (changes, fences.into_iter().min())
     }
 
-    /// Records that a change was applied. No earlier one can follow it in the log.
+    /// Records that a change was applied. No earlier change can follow it in the log, so a pending shorter length no
+    /// longer limits grants.
     pub fn applied(&mut self, change: &AvailabilityChange) {
         if let AvailabilityChange::SetLength { node, .. } = change
             && let Some(grants) = self.nodes.get_mut(node)

@@ -14,7 +14,8 @@ use crate::{DiskId, EventKind, NodeId, Rejection, State, VmId};
 pub enum GuardRequest {
     /// Enforce the protection with this number.
     Enforce(Placement, u64),
-    /// End all protections up to this number. A protection that came and went unseen has raised it.
+    /// End all protections up to this number. The number is the cluster's latest, so the request also covers a
+    /// protection that began and ended before this node saw it in the state.
     Release(u64),
 }
 
@@ -69,7 +70,8 @@ impl State {
         requests
     }
 
-    /// Returns the VMs that a grant under this lease epoch covers, or none if this state has another lease epoch.
+    /// Returns the VMs that a grant under this lease epoch covers, each with the epoch of its placement. `None` if this
+    /// state has another lease epoch.
     ///
     /// A running VM leaves a node only after a fence, which ends the lease epoch. A migration and an eviction stop the
     /// guest first. A grant also covers the next placement of a VM that migrates here, so that its guest need not wait
@@ -87,6 +89,7 @@ impl State {
         )
     }
 
+    /// Returns a new number for a lease epoch or a protection.
     pub(crate) fn next_number(&mut self) -> u64 {
         self.availability.last_number += 1;
         self.availability.last_number
@@ -104,6 +107,7 @@ impl State {
             let lease = Lease {
                 epoch: self.next_number(),
                 holder: None,
+                // 250 ms is the default election timeout. The first holder sets its own length.
                 length_ms: lease_ms(250),
                 fenced_at: None,
             };

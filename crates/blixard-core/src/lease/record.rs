@@ -1,8 +1,8 @@
 //! Records of leases and of the protection of VMs, from feature level 3 on.
 //!
-//! A protected guest executes only while its node has a lease. The leader fences a node whose lease has certainly ended,
-//! and then fails its VMs over. The state has the holder of each lease. Its end changes twice a second, so only the leader and
-//! the holder know it.
+//! A protected guest executes only while its node has a lease. The leader fences a node whose lease has certainly
+//! ended, and then fails its VMs over. The state has the holder of each lease. The end of a lease changes twice a
+//! second, so only the leader and the holder know it.
 //!
 //! ```text
 //! lease:       vacant --SetHolder--> held <--SetHolder--> fenced        each step takes a new lease epoch
@@ -72,19 +72,19 @@ pub struct Protection {
 #[serde(rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum AvailabilityChange {
-    /// Gives a lease to another holder, or fences its node. Only the leader that has decided it may write it, in the same
-    /// term: another one may have granted the lease again.
+    /// Gives a lease to another holder, or fences its node. Only the leader that has decided this change may write it,
+    /// and only in the same term: a later leader may have granted the lease again.
     SetHolder {
         /// The node.
         node: NodeId,
         /// Lease epoch that ends.
         epoch: u64,
-        /// The new holder; none for a fence.
+        /// The new holder; `None` for a fence.
         holder: Option<HolderId>,
         /// Length of the lease from now on.
         length_ms: u64,
     },
-    /// Changes the length of a lease, under the same condition.
+    /// Changes the length of a lease. As with `SetHolder`, only the deciding leader may write it, in the same term.
     SetLength {
         /// The node.
         node: NodeId,
@@ -135,7 +135,7 @@ pub enum AvailabilityChange {
     ReportWatchdog {
         /// The node.
         node: NodeId,
-        /// The cause; none if the watchdog runs, or is not needed.
+        /// The cause; `None` if the watchdog runs, or is not needed.
         failure: Option<String>,
     },
 }

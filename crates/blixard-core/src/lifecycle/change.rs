@@ -117,9 +117,9 @@ pub(crate) fn restart_vm(state: &mut State, id: VmId, timeout_ms: u64) -> Outcom
     answer
 }
 
-/// Checks invariant 7 of `ARCHITECTURE.md` apart from the decision: no resource that the vm takes is promised
-/// beyond the node's capacity. A resource that the vm does not take may be over capacity already, if the node has
-/// shrunk.
+/// Checks invariant 7 of `ARCHITECTURE.md` independently of the scheduler's code: no resource that the VM takes is
+/// promised beyond the node's capacity. A resource that the VM does not take may be over capacity already, if the node
+/// has shrunk.
 fn is_within_capacity(state: &State, id: VmId, node: NodeId) -> bool {
     let (Some(vm), Some(member)) = (state.vms.get(&id), state.nodes.get(&node)) else {
         return false;
@@ -192,7 +192,8 @@ pub(crate) fn report_vm(
         state.guests.remove(&id);
         host::forget_health(state, id);
     }
-    // A start may have begun a branch, and a short run may have ended before its node has reported the open disks.
+    // Have the node report the stamps again. A start may have begun a new branch in the history of a disk, and a short
+    // run may have ended before the node has reported that the guest opened the disks.
     if observed.phase == Phase::Running || state.vms[&id].is_run_over() {
         for disk in state.disks_of_guest(id) {
             state.reread_stamp(disk);

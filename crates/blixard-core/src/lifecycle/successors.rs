@@ -1,4 +1,5 @@
-//! Updates of containers at feature level 4, at which no copy of a disk says on which image it lies.
+//! Updates of containers at feature level 4. At that level, a copy of a disk does not record its base image, so a VM
+//! cannot change its image in place.
 //!
 //! Such an update deletes the VM. The command that removes the VM from the state also creates its successor, which has
 //! another id and the same name, address, node and volumes. Until then, the old VM holds all that its successor needs.

@@ -16,7 +16,7 @@ use crate::BlobHash;
 pub const BLOCK_BYTES: usize = 4096;
 /// Shortest chunk that ends by its content, in bytes. The last chunk before a run of zeros may be shorter.
 pub const CHUNK_BYTES_MIN: usize = 2 << 10;
-/// Average length of such chunks, in bytes, approximately. Chunks that are longer end sooner.
+/// Approximate average length of such chunks, in bytes. Beyond this length, a cut becomes more likely.
 pub const CHUNK_BYTES_AVERAGE: usize = 8 << 10;
 /// Longest chunk, in bytes.
 pub const CHUNK_BYTES_MAX: usize = 32 << 10;
