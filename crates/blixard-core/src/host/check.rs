@@ -180,8 +180,8 @@ fn is_needed(feature: HostFeature, definition: &VmDefinition, has_uefi: bool) ->
     let is_secure = hardware.needs_secure_firmware();
     match feature {
         HostFeature::Guests => true,
-        // Emulation replaces KVM, and the user-mode network replaces the router. A card that must have the router names
-        // the network `private`, which `check_host` checks separately.
+        // Emulation replaces KVM, and the user-mode network replaces the router. For a card that cannot do without the
+        // router, `check_host` separately requires the network `private`.
         HostFeature::Kvm | HostFeature::Router => false,
         HostFeature::Uefi => has_uefi && !is_secure,
         HostFeature::SecureBoot => is_secure,
