@@ -10,8 +10,8 @@ use crate::{ErrorCode, RefusalClass, Rejection, Text, text};
 const NEW_TICKET: &str = "make a new one with `blixard cluster token create`";
 
 impl Rejection {
-    /// Returns the class, the code, the message and the next step. A sentence of an earlier release has only the general
-    /// code of its class, and no next step.
+    /// Returns the class, the code, the message and the next step. The variants that hold only a sentence, as earlier
+    /// releases stored them, get the general code of their class and no next step.
     #[doc(hidden)]
     pub fn explain(&self) -> Explanation {
         match self {
@@ -43,7 +43,8 @@ impl Rejection {
             Self::TokenRevoked => conflict("the ticket was revoked").then(NEW_TICKET),
             Self::TokenMissing => conflict("a node that is not a member needs a ticket")
                 .then("make one with `blixard cluster token create`"),
-            // These two are about the number itself, so they mention no host.
+            // These two messages are about the node's number itself, so they avoid `text!`, which lets clients show a
+            // host name.
             Self::NodeIdTaken(node) => conflict(format!("node {node} is already in the cluster with another key"))
                 .then("choose another --id"),
             Self::NodeKnownAs(node) => conflict(format!("this node is already in the cluster as node {node}"))

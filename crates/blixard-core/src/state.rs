@@ -45,7 +45,7 @@ pub(crate) use index_tables::VmSet;
 /// State that all members of the cluster have agreed on.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct State {
-    /// Id of the cluster; nothing before the first command.
+    /// Id of the cluster; `None` before the first command.
     pub cluster: Option<ClusterId>,
     /// Settings of the cluster.
     pub settings: Settings,
@@ -65,7 +65,7 @@ pub struct State {
     pub answered: VecDeque<(RequestKey, Outcome)>,
     /// Audit trail: the last requested writes.
     pub audit: Audit,
-    /// Secret with which members find and write documents; nothing until the cluster is fully set up. No API view
+    /// Secret with which members find and write documents; `None` until the cluster is fully set up. No API view
     /// contains it.
     pub documents_secret: Option<DocumentsSecret>,
     /// Parts of images that a boot reads, as far as nodes have recorded them.
@@ -76,7 +76,8 @@ pub struct State {
     pub starts: BTreeMap<ImageId, BTreeMap<String, Starts>>,
     /// Last log position before each of the last recoveries of the cluster, oldest first.
     pub recoveries: VecDeque<LogPosition>,
-    /// Events. This is the last field of format 1, because [`State::digest`] leaves it out.
+    /// Events. This must stay the last field of format 1, because [`State::digest`] cuts it off the end of the
+    /// encoding.
     pub history: History,
     /// Feature level. This field and all later ones are sections of a snapshot: see `format.rs`.
     #[serde(skip)]
@@ -139,13 +140,13 @@ pub struct State {
     /// Operations, and their history.
     #[serde(skip)]
     pub operations: Operations,
-    /// Sources of the labels of those nodes to which an admin has assigned some.
+    /// Assigned and configured labels, kept separately, of each node to which an admin has assigned labels.
     #[serde(skip)]
     pub node_labels: BTreeMap<NodeId, NodeLabels>,
     /// Architectures of the images that are not for x86-64.
     #[serde(skip)]
     pub architectures: BTreeMap<ImageId, Architecture>,
-    /// Projects, grants that end or hold for one project, and single sign-on.
+    /// Projects, grants that expire or are limited to one project, and single sign-on.
     #[serde(skip)]
     pub teams: Teams,
     /// Settings for the VMs with certain labels.

@@ -57,7 +57,7 @@ fn name_of_volume(state: &State, id: DiskId) -> Option<GroupName> {
     Some(GroupName::Volume(volume.definition.name.clone()))
 }
 
-/// Returns the event of a node's report that is about to be applied. A report without news has none.
+/// Returns the event of a node's report that is about to be applied, or `None` if the report causes no event.
 fn report_event(state: &State, node: NodeId, report: &StorageReport) -> Option<EventKind> {
     match report {
         StorageReport::VolumeArrived { volume, .. } => Some(event(
@@ -108,7 +108,8 @@ pub(crate) fn set_replicas(state: &mut State, id: DiskId, nodes: &BTreeSet<NodeI
         return Err(Rejection::UnknownNode(*unknown));
     }
 
-    // A decision from before a failover or the removal of a node must not drop the copies that are left.
+    // The leader may have decided before a failover, a migration or the removal of a node. Such a stale decision must
+    // not drop the copies that are left.
     let drops_target =
         group.vm().is_some() && group.destination.is_some_and(|to| !nodes.contains(&to));
     if group.node.is_none_or(|own| nodes.contains(&own))
@@ -155,9 +156,9 @@ pub(crate) fn set_replicas(state: &mut State, id: DiskId, nodes: &BTreeSet<NodeI
     Ok(Answer::Done)
 }
 
-/// Forgets the replicas of a removed node, and that it has volumes.
+/// Forgets the replicas, promotions and salvages on a removed node, and leaves its volumes without a node.
 pub(crate) fn remove_storage_of(state: &mut State, node: NodeId) {
-    // Both lists come from the records that are removed below.
+    // Collect both lists first, because they are derived from the records that are removed below.
     let waiting: Vec<VmId> = state
         .vms_in(VmSet::On(None))
         .filter(|vm| state.awaits_failover(vm))
@@ -220,7 +221,8 @@ pub(crate) fn report_storage(state: &mut State, node: NodeId, report: &StorageRe
         }
         StorageReport::Copied { disks, is_whole } => {
             for disk in disks {
-                // Without the disk's node, a replica cannot change. An operator decides what it is still worth.
+                // A disk without a node has no source to copy from, so its replicas keep their state. An operator
+                // decides whether to fail over to them.
                 let has_node = state
                     .disk_group(state.group_id_of(*disk))
                     .is_some_and(|group| group.node.is_some());
@@ -236,6 +238,7 @@ pub(crate) fn report_storage(state: &mut State, node: NodeId, report: &StorageRe
             disk::forget_replica(state, *disk, node);
             state.finish_deletions();
         }
+        // The node has not deleted a dropped replica, because that may be the last copy within reach.
         StorageReport::Kept(disk) => {
             let is_of_use = match state.original_of(*disk) {
                 Original::On(own) | Original::Promoting(own) => own != node,
@@ -352,7 +355,7 @@ fn may_have_replica(state: &State, disk: DiskId, node: NodeId, replica: Replica)
     }
     let is_own = state.node_of_disk(disk) == Some(node);
     if !replica.is_wanted() {
-        // A retired replica takes the file of the volume with it.
+        // `Retired` also orders the node to delete the volume's file, so the disk's own node must not have that state.
         return !is_own || replica == Replica::Dropped;
     }
     let exists = state.storage.volumes.contains_key(&disk) || state.vm_with_disk(disk).is_some();

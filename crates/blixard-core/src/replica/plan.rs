@@ -19,10 +19,10 @@ struct Choice<'a> {
 impl State {
     /// Returns the groups whose replicas have to change, each with all nodes that should have one.
     ///
-    /// A replica counts while its node is `present`, as in [`plan_copies`](Self::plan_copies). New ones go to `reachable`
-    /// nodes: first to those in zones without a copy, then to those with KVM, then to those with the most space.
-    /// A replica on a host that cannot run its VM does not count. A replica that is too many is
-    /// dropped only when all that stay are whole, and the group's own node is reachable and has the disks.
+    /// A replica counts while its node is `present`, as in [`plan_copies`](Self::plan_copies). New replicas go to
+    /// `reachable` nodes: first to those in zones without a copy, then to those with KVM, then to those with the most
+    /// space. A replica on a host that cannot run its VM does not count. A surplus replica is dropped only when all
+    /// replicas that stay are whole, and the group's own node is reachable and has the disks.
     pub fn plan_replicas(
         &self,
         present: &BTreeSet<NodeId>,
@@ -33,7 +33,7 @@ impl State {
             return Vec::new();
         }
 
-        // A node that is being drained keeps a replica until another one has it.
+        // A replica on a draining node does not count, so another node gets one. The old replica stays until then.
         let mut counting = present.clone();
         counting.retain(|node| self.moves.drain_of(*node).is_none());
         let mut uncordoned = reachable.clone();
@@ -59,7 +59,7 @@ impl State {
                 }
             }
 
-            // A node first deletes a dropped replica, and gets a new one afterwards.
+            // A dropped replica counts as listed: its node has to delete it before the node can get a new replica.
             let adds_none = nodes.iter().all(|node| is_listed(self, &group, *node));
             let drops_none = existing.keys().all(|node| nodes.contains(node));
             if !adds_none || !drops_none {
@@ -69,8 +69,8 @@ impl State {
         changes
     }
 
-    /// Returns true if the replica on a node has a snapshot that the group's node has yet to get. The node would neither
-    /// delete it nor offer it for a failover.
+    /// Returns true if the whole replica on a node has a snapshot that the group's node has yet to fetch. Such a
+    /// replica must not be dropped: its node would keep the files, but no longer offer them for a failover.
     pub(crate) fn is_collected_from(&self, group: &DiskGroup, node: NodeId) -> bool {
         let mut salvages = self.storage.salvages.values();
         salvages.any(|salvage| {
@@ -128,7 +128,7 @@ fn space_of_nodes(state: &State) -> BTreeMap<NodeId, Space> {
         .collect()
 }
 
-/// Returns the nodes that would have the replicas of a group if only these counted.
+/// Returns the nodes that would have the replicas of a group if only `nodes` were present and reachable.
 pub(crate) fn replica_nodes_among(
     state: &State,
     group: &DiskGroup,

@@ -55,7 +55,9 @@ impl State {
 
     pub(crate) fn check_has_replica(&self, group: &DiskGroup, to: NodeId) -> Checked {
         self.nodes.get(&to).ok_or(Rejection::UnknownNode(to))?;
-        // A volume may be complete although another disk of its former VM was not. The answer of its node decides.
+        // The state marks the replicas of a group as whole only together. So the replica of a detached volume may be
+        // complete although it is not marked, because another disk of its former VM was incomplete. The answer of the
+        // replica's node decides.
         let may_be_complete = self.has_stamps() && group.vm().is_none();
         let is_usable =
             |replica: &Replica| replica.is_whole() || may_be_complete && replica.is_wanted();
@@ -87,7 +89,7 @@ impl State {
     }
 }
 
-/// Checks the same for a time at which the guest of the group has ended.
+/// Checks that node `to` has a usable replica of a group, and can run the group's VM once the present guest has ended.
 pub(crate) fn check_replica_can_take_over(state: &State, group: &DiskGroup, to: NodeId) -> Checked {
     state.check_has_replica(group, to)?;
     match group.vm().and_then(|vm| state.vms.get(&vm)) {
@@ -96,6 +98,7 @@ pub(crate) fn check_replica_can_take_over(state: &State, group: &DiskGroup, to: 
     }
 }
 
+/// Applies a node's report that its replicas have become the disks. `snapshots` are those that came with the replica.
 pub(super) fn end_promotion(
     state: &mut State,
     promotion: Promotion,

@@ -35,7 +35,8 @@ impl Salvage {
 }
 
 impl State {
-    /// Records the files of a VM that is about to fail over, if its node has any of its own.
+    /// Records the disks and snapshots that a VM is about to leave on its old node. Does nothing if the VM has no node,
+    /// or if `group` lacks the VM's own disk.
     pub(crate) fn add_salvage(&mut self, group: &DiskGroup, failover: &Failover) {
         let Some(vm) = group.vm() else {
             return;
@@ -47,13 +48,15 @@ impl State {
             return;
         }
 
-        // A node that has yet to promote its replica may have the last copy of a snapshot, too.
+        // Record the snapshots even if no guest has run on the old node: a node that has yet to promote its replica may
+        // have the last copy of a snapshot.
         let is_fourth_level = self.level >= FeatureLevel::FOURTH;
         if is_fourth_level {
             salvage_snapshots(self, vm, at, failover);
         }
 
-        // The guest of a migration writes before its node reports the promotion.
+        // No guest has run on a node that has yet to report its promotion, except in a migration: that guest resumes
+        // before the report.
         let may_have_written =
             self.promotion_of(group).is_none() || self.moves.active.contains_key(&vm);
         if !may_have_written {
@@ -88,7 +91,8 @@ impl State {
         self.storage.salvages.insert(failover.to.id, salvage);
     }
 
-    /// Asks the node of a VM to look for the lost snapshots in a folder that is back from the trash or with a pool.
+    /// Asks the node of a VM to look for the VM's lost snapshots. The VM's folder has come back, from the trash or with
+    /// its pool, and may contain them.
     pub(crate) fn seek_lost_snapshots(&mut self, vm: VmId, point_at: UnixMs) {
         let Some(at) = self.vms.get(&vm).and_then(|vm| vm.placement) else {
             return;
@@ -112,10 +116,10 @@ impl State {
         }
     }
 
-    /// Returns the snapshot that the node of a VM gets from an old one.
+    /// Returns the snapshot of salvage `id`, which the VM's present `node` has to fetch from the old node.
     ///
     /// # Errors
-    /// When this node does not have to get it, or the VM has too many snapshots.
+    /// When `node` does not have to fetch the snapshot, or the VM has too many snapshots.
     pub fn snapshot_to_collect(
         &self,
         id: PointId,
@@ -147,7 +151,8 @@ impl State {
 
     /// Forgets what belongs to a VM's disk of which no whole copy is left.
     pub(crate) fn forget_own_disk(&mut self, vm: VmId) {
-        // Without the record, the VM would start on an empty disk.
+        // Keep the disk's record if the disk is lost or may be in a trash. Without the record, the VM would start on an
+        // empty disk.
         let is_lost = self.has_stamps() && self.is_disk_made(vm);
         if !is_lost && !self.may_have_copy_in_trash(vm) {
             self.forget_disk_of(vm);
@@ -227,8 +232,8 @@ pub(super) fn remove_salvages_on(state: &mut State, node: NodeId) {
     }
 }
 
-/// Ends a salvage whose node lacks the files. An earlier snapshot is expected from the next node instead, because
-/// nodes delete a snapshot that the state has forgotten.
+/// Handles a salvage whose node lacks the files. A snapshot from before the failover is sought on the next node that
+/// may have it, because nodes delete a snapshot that the state has forgotten. Without such a node, the salvage ends.
 fn give_up_source(state: &mut State, id: PointId) {
     let Some(mut salvage) = state.storage.salvages.remove(&id) else {
         return;
@@ -262,6 +267,8 @@ fn next_source(state: &State, salvage: &Salvage) -> Option<NodeId> {
         .min_by_key(|node| (state.history.lost.contains(node), *node))
 }
 
+/// Applies the old node's report that its disks have become replicas. `point` is the snapshot of their last writes, or
+/// `None` if the node has saved no snapshot.
 pub(super) fn report_salvaged(
     state: &mut State,
     id: PointId,
@@ -285,10 +292,11 @@ pub(super) fn report_salvaged(
         state.storage.salvages.remove(&id);
     }
 
-    // The leader drops these replicas if others are enough.
+    // List the old disks as replicas. The leader drops them later if the VM has enough other replicas.
     for disk in disks {
         let replica = match state.storage.volumes.get(&disk) {
             Some(volume) if volume.node == Some(node) => continue,
+            // This volume was deleted after the failover.
             None if disk != DiskId::of_vm(vm) => Replica::Dropped,
             // The disks are intact, so the VM can return to them if its new node is lost as well.
             _ if state.level >= FeatureLevel::FOURTH => {
@@ -342,7 +350,8 @@ pub(super) fn report_collected(state: &mut State, id: PointId, node: NodeId) -> 
     Ok(Answer::Done)
 }
 
-/// Forgets the old files of a VM that has lost its disk. They stay, because they may be all that is left of it.
+/// Forgets the salvages of a VM that has lost its disk. The old nodes get no order to delete the files, because those
+/// may be all that is left of the VM.
 fn leave_salvages_of(state: &mut State, vm: VmId) {
     let ended: Vec<_> = state
         .storage

@@ -42,7 +42,8 @@ impl VmPoints {
                 .partition(|snapshot| snapshot.schedule == Some(schedule));
             let times = Vec::from_iter(group.iter().map(|snapshot| snapshot.point.created_at));
             let positions = schedule.keep.expired_of(schedule.every, &times, now);
-            // Earlier schedules come first, while the snapshot that vouches for the time is still there.
+            // The snapshots of earlier schedules are deleted first. `credible_time` derives `now` from the newer
+            // snapshots, so those must still exist then.
             let oldest_first = positions.into_iter().rev();
             expired.splice(0..0, oldest_first.map(|position| group[position].point.id));
             scheduled = others;
@@ -85,12 +86,14 @@ impl State {
         }
 
         let kind = match points.snapshot_of_period(policy, now) {
-            // Only a newer snapshot lets an old one go. A failover would otherwise find neither of them.
+            // This period has its snapshot, so an expired snapshot may go, but only once each whole replica has a newer
+            // one. A failover might otherwise find neither of the two.
             Some(made_at) => {
                 let copied_at = newest_copied_snapshot(self, vm, has_copy)?;
                 JobKind::DeleteSnapshot(first_deletable(self, vm.id, made_at.min(copied_at))?)
             }
-            // Snapshots of an earlier schedule may fill the list, and would then never expire.
+            // The list is full, perhaps with snapshots of an earlier schedule. No new snapshot fits, so the arm above
+            // would never delete any. Delete an expired snapshot, but never the newest.
             None if points.snapshots.len() >= SNAPSHOTS_PER_VM_MAX => {
                 let newest = points.snapshots.last()?.point.id;
                 let deletable = first_deletable(self, vm.id, now)?;

@@ -15,7 +15,8 @@ use serde::{Deserialize, Serialize};
 use crate::limits::{self, Checked};
 use crate::{BranchId, DiskId, ImageId, PointMark, UnixMs, VolumeName};
 
-/// Earlier branches that each list of a stamp has. A copy of a branch that has left the list counts as unrelated, and stays.
+/// Most branches in each of a stamp's lists `ancestors` and `replaced`. A copy whose branch has dropped out of the
+/// lists counts as unrelated, and is kept.
 const FORKS_MAX: usize = 16;
 /// Position that no branch reaches. JavaScript still reads this number exactly.
 const END_OF_BRANCH: u64 = 1 << 52;
@@ -109,7 +110,7 @@ impl Stamp {
         }
     }
 
-    /// Returns the stamp that stands for a copy of an earlier release.
+    /// Returns the stamp that stands for a copy which an earlier release has written without a stamp.
     pub(crate) fn of_unstamped(disk: DiskId) -> Self {
         Self::new(disk, UNSTAMPED.number, UNSTAMPED.id, UnixMs(0))
     }
@@ -165,7 +166,7 @@ impl Stamp {
         self.image.as_deref().copied()
     }
 
-    /// Most stamps have no image, and the box keeps them small.
+    /// Sets the image below a container's root disk. It is boxed to keep the many stamps without an image small.
     pub(crate) fn set_image(&mut self, image: Option<ImageId>) {
         self.image = image.map(Box::new);
     }
@@ -204,7 +205,7 @@ impl Stamp {
         (point, disk)
     }
 
-    /// Returns a mark for this content that no hypervisor knows.
+    /// Derives a mark from this stamp. No hypervisor tracks changed blocks under that mark.
     pub(crate) fn unused_mark(&self) -> PointMark {
         let mut mark = PointMark([0; 8]);
         let mut hasher = blake3::Hasher::new();
@@ -248,7 +249,8 @@ impl Stamp {
         self.contains(other) || (self.disk == other.disk && has_replaced)
     }
 
-    /// Returns true if the disk has been at a later place than this copy, or has left its branch.
+    /// Returns true if `known` shows that the disk has moved on from this copy: to a later position on the same branch,
+    /// or to another branch whose number is at least as high.
     pub(crate) fn is_behind(&self, known: &Self) -> bool {
         if self.is_on_branch_of(known) {
             return self.position < known.position;
@@ -256,7 +258,8 @@ impl Stamp {
         self.branch.number <= known.branch.number
     }
 
-    /// Returns the order of the last content of this copy that has led to `present`, or that has followed from it.
+    /// Returns the `order` of the newest content that this copy shares with `present`, or `None` if they are unrelated.
+    /// If this copy is on the branch of `present` or contains it, returns the copy's own `order`.
     pub(crate) fn last_in_common(&self, present: &Self) -> Option<(u32, u64)> {
         if self.is_on_branch_of(present) || self.contains(present) {
             return Some(self.order());

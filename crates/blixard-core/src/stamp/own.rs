@@ -21,12 +21,12 @@ impl State {
         Some(self.histories.get(&disk)?.own)
     }
 
-    /// Returns true if the node of a disk has found an old copy in its place.
+    /// Returns true if the node of a disk has found that its own file is older than the head, or has unknown content.
     pub fn is_outdated(&self, disk: DiskId) -> bool {
         self.own_copy(disk) == Some(OwnCopy::Outdated)
     }
 
-    /// Returns true if the node of a disk has an old copy in its place, or has never got the disk.
+    /// Returns true if the file on the node of a disk is outdated, or if that node has never got the disk.
     pub(crate) fn lacks_its_content(&self, disk: DiskId) -> bool {
         matches!(
             self.own_copy(disk),
@@ -34,7 +34,7 @@ impl State {
         )
     }
 
-    /// Records whether the pool of a copy was away since the copy was chosen for a promotion.
+    /// Records whether the pool of a copy has been unavailable since the copy was chosen for a promotion.
     pub(crate) fn set_promotion_interrupted(&mut self, disk: DiskId, is_interrupted: bool) {
         let is_pending = self.storage.promotions.contains_key(&disk);
         if let Some(history) = self.histories.get_mut(&disk) {
@@ -56,14 +56,15 @@ impl State {
     }
 }
 
-/// Returns true if a disk waits for its promotion, and a pool was away since the copy was chosen.
+/// Returns true if a disk waits for its promotion, and a pool has been unavailable since the copy was chosen.
 pub(crate) fn is_promotion_interrupted(state: &State, disk: DiskId) -> bool {
     let history = state.histories.get(&disk);
     state.storage.promotions.contains_key(&disk)
         && history.is_some_and(|history| history.is_promotion_interrupted)
 }
 
-/// Asks for the stamp of a disk whose pool was unavailable. The pool may now have another copy than a user has accepted.
+/// Asks the node to read the stamp again of a disk whose pool was unavailable. The pool may have returned with other
+/// content, so a user's acceptance of an outdated copy no longer holds.
 pub(crate) fn reread_stamp_in_pool(state: &mut State, disk: DiskId) {
     if state.own_copy(disk) == Some(OwnCopy::Accepted) {
         state.set_own_copy(disk, OwnCopy::Outdated);

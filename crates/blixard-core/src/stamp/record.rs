@@ -12,7 +12,7 @@ pub struct DiskHistory {
     /// Condition of the disk itself.
     #[serde(default, skip_serializing_if = "OwnCopy::is_current")]
     pub(crate) own: OwnCopy,
-    /// True if a pool was away between the choice of a copy and its promotion.
+    /// True if a pool was unavailable between the choice of a copy and its promotion.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_promotion_interrupted: bool,
 }
@@ -21,7 +21,7 @@ pub struct DiskHistory {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum OwnCopy {
-    /// Its node has found it at the head.
+    /// The disk's node has read the stamp, and found that the disk has the newest known content.
     #[default]
     Current,
     /// It may have changed, and its node has yet to read its stamp again.

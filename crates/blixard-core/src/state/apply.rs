@@ -4,8 +4,10 @@
 //! command that can be decoded. Either it makes the whole change, or it rejects the command and changes nothing but the
 //! audit trail and the kept answers.
 //!
-//! The audit trail and the kept answers store rejections. So each text that is a value of a rejection must stay as it was
-//! released, or replicas of different releases would differ. The messages in a topic's `refusal.rs` are no such values.
+//! The audit trail and the kept answers store rejections. So each text that a rejection holds in a field must stay as
+//! it was released, or members with different releases would have different states. From feature level 5 on, the state
+//! stores the variant of a topic's `refusal.rs`, not its message. Below that level it stores the sentence that
+//! `Rejection::into_released` gives.
 
 use super::State;
 use crate::access::AccessRefusal;
@@ -29,11 +31,12 @@ impl State {
         if let Some(answer) = command.request.and_then(|request| self.answer_to(request)) {
             return answer;
         }
-        // This comes before the change, because the name of a removed item is known only until then.
+        // Build the audit entry and the events before the change, which may remove the item whose name they need.
         let entry = history::audit_entry(self, command);
         let mut events = history::events_of(self, command);
         let begun = operation::operations_begun_by(self, command);
         let mut outcome = self.execute(command);
+        // Members with an earlier release store a refusal as a sentence, and all members must store the same outcome.
         if self.level < FeatureLevel::FIFTH {
             outcome = outcome.map_err(Rejection::into_released);
         }

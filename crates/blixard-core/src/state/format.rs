@@ -6,9 +6,10 @@
 //! state      postcard                     the same postcard, then sections: each a name, a length and JSON
 //! ```
 //!
-//! The state begins with the number of its feature level. From level 3 on, its layout is still that of format 2, but an
-//! older release would report a damaged file: events, answers and rejections have new variants, and the event of the
-//! rise names a level that the older release cannot decode.
+//! The first byte of the state is the number of its feature level. From level 3 on, the layout is still that of format
+//! 2, but events, answers and rejections have new variants, and the event that raised the level names the new level. An
+//! older release cannot decode those. The higher first byte makes it ask for the newer version instead of reporting a
+//! damaged file.
 //!
 //! A log entry that begins with the number 4 is a batch of commands, so no format of commands may get that number.
 //!
@@ -247,6 +248,7 @@ impl State {
         } else {
             from_postcard(body)?
         };
+        // `find` advances this iterator, so a section that is repeated or out of order is rejected too.
         let mut known = SECTIONS.iter();
         for (name, json) in sections {
             let section = known.find(|section| section.name == name);

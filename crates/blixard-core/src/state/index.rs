@@ -43,7 +43,7 @@ impl VmSet {
 }
 
 impl VmDefinition {
-    /// Returns true if its group, its ports or its devices can keep another VM from its node.
+    /// Returns true if the VM's anti-affinity group, ports or devices can keep another VM off its node.
     pub(crate) fn is_exclusive(&self) -> bool {
         self.placement.anti_affinity.is_some()
             || self.ports().next().is_some()
@@ -184,7 +184,7 @@ impl State {
             .copied()
     }
 
-    /// Returns those disks, and the own disks of all other VMs.
+    /// Returns the `stored_disks`, and the own disks of the VMs without replicas.
     fn all_disks(&self) -> impl Iterator<Item = DiskId> {
         let own = self.vms.keys().map(|vm| DiskId::of_vm(*vm));
         self.stored_disks()
@@ -215,7 +215,7 @@ impl State {
 
     /// Returns the node of each copy for which a disk reserves space.
     fn nodes_reserving(&self, disk: DiskId) -> impl Iterator<Item = NodeId> {
-        // The disk itself reserves the space on the node that promotes it.
+        // A replica that is being promoted is left out, because its node already counts as the node of the disk.
         let promoter = self
             .storage
             .promotions
@@ -341,7 +341,7 @@ impl State {
         self.sorted_vms(None, after)
     }
 
-    /// Returns those of them that are in one project.
+    /// Returns the VMs of one project whose names follow `after`, in the order of their names.
     pub fn vms_of_project<'a>(
         &'a self,
         project: &str,
@@ -377,7 +377,7 @@ impl State {
             .chain(searched)
     }
 
-    /// Returns true if a VM runs only on a node with a router.
+    /// Returns true if any VM of the cluster needs a node with a router.
     pub fn needs_routers(&self) -> bool {
         self.vms_in(VmSet::NeedingRouter).next().is_some()
     }

@@ -13,7 +13,7 @@ use crate::{DiskId, NodeId, ProjectName, VmId};
 pub(crate) enum VmSet {
     /// VMs on a node, or without one.
     On(Option<NodeId>),
-    /// Those of them that can keep another VM from their node.
+    /// VMs of `On` whose anti-affinity group, ports or devices can keep another VM off their node.
     ExclusiveOn(Option<NodeId>),
     /// VMs with `ha` or replicas.
     Replicated,
@@ -31,22 +31,22 @@ pub struct VmIndex(pub(crate) Option<Tables>);
 
 #[derive(Default, PartialEq)]
 pub(crate) struct Tables {
-    /// Values with which each VM was entered.
+    /// Name, node and reservation of each VM when it was last indexed. An update removes these old values first.
     pub(crate) entered: BTreeMap<VmId, (VmName, Option<NodeId>, Resources)>,
     pub(crate) by_name: BTreeMap<VmName, VmId>,
-    /// The same for each project that has VMs.
+    /// VMs by name, for each project that has VMs.
     pub(crate) by_project: BTreeMap<ProjectName, BTreeMap<VmName, VmId>>,
     /// Sets that are not empty.
     pub(crate) sets: BTreeMap<VmSet, BTreeSet<VmId>>,
     /// Sums of processors and memory for the sets [`VmSet::On`]. The limits of VMs keep them far from an overflow.
     pub(crate) reserved: BTreeMap<Option<NodeId>, Resources>,
-    /// Nodes with which each volume or replicated disk was entered.
+    /// Nodes that had each volume or replicated disk, or a replica of it, when the disk was last indexed.
     pub(crate) entered_disks: BTreeMap<DiskId, Vec<NodeId>>,
-    /// Those disks by node.
+    /// Volumes and replicated disks by node: the inverse of `entered_disks`.
     pub(crate) disks: BTreeMap<NodeId, BTreeSet<DiskId>>,
-    /// Space with which each disk was entered, and the nodes on which it reserves that.
+    /// Space of one copy of each disk when it was last indexed, and the nodes on which the disk reserved that space.
     pub(crate) entered_space: BTreeMap<DiskId, (Space, Vec<NodeId>)>,
-    /// Sums of that space, unless they are 0.
+    /// Total reserved space of each node. A node with a total of 0 has no entry.
     pub(crate) space: BTreeMap<NodeId, Space>,
 }
 

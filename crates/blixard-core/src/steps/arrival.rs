@@ -19,9 +19,9 @@ use crate::{DiskId, PointMark, State, VmId};
 
 /// Time for which the copy of the disks may fail again and again.
 const FAILING_MS_MAX: u64 = 30_000;
-/// Duration of a point below which the next one fits into a switchover.
+/// If the copy of a point takes less than this, the next copy is short enough for the switchover.
 const SHORT_POINT_MS: u64 = 1_500;
-/// Points in a row that may be nearly as long as the one before.
+/// Number of slow copies in a row at which copying ends. A copy is slow if it takes over 4/5 of the time of the last.
 const SLOW_POINTS_MAX: u32 = 3;
 /// Shortest wait between two copies that have not brought the migration further.
 const PAUSE_MS_MIN: u64 = 50;
@@ -76,7 +76,8 @@ pub enum ArrivalResult {
         /// True if it has all snapshots of the VM.
         has_snapshots: bool,
     },
-    /// The replicas are disks now. The report and the mark of their point are missing if the state knows that.
+    /// The replicas are disks now. Has the report to propose and the mark of their point, or `None` if the state has
+    /// already recorded the promotion.
     Promoted(Option<(StorageReport, PointMark)>),
     /// The guest executes, after a pause of this many milliseconds if that was measured.
     Resumed(Option<u64>),
@@ -114,8 +115,9 @@ enum Stage {
 /// Durations of the copies of the disks.
 #[derive(Debug, Default)]
 struct Pace {
-    /// Time at which the last copy began, and at which one last succeeded.
+    /// Time at which the last copy began.
     begun_ms: u64,
+    /// Time at which a copy last succeeded, or at which copying began.
     worked_ms: u64,
     last_duration_ms: Option<u64>,
     slow_points: u32,
@@ -217,7 +219,7 @@ impl Arrival {
     ) -> Option<ArrivalStep> {
         let disk = DiskId::of_vm(self.vm);
         self.stage = match &self.stage {
-            // A refusal comes before the disks are copied.
+            // The check comes first, so that a host that cannot continue the guest refuses before any disk is copied.
             Stage::Check => return Some(ArrivalStep::CheckGuest),
             Stage::Image if !self.has_images(state) => return Some(ArrivalStep::AwaitImage),
             Stage::Image => {
@@ -257,7 +259,8 @@ impl Arrival {
             Stage::Hold if self.bug == Some(PlantedBug::CommitBeforeHold) => Stage::Commit,
             Stage::Hold => return Some(ArrivalStep::HoldGuest),
             Stage::Commit => match self.source(state) {
-                // The old node may not have known yet that its guest has ended for good.
+                // The old node may have made the point before it knew that its guest had ended for good. Such a point
+                // lacks the final version of the disks, so copy again.
                 Some(source) if self.is_stopped && !self.has_all_data(&source) => {
                     self.sleep_ms = Some(PAUSE_MS_MIN);
                     Stage::Image
@@ -314,7 +317,8 @@ impl Arrival {
 
     fn commit(&self, state: &State) -> MigrationStep {
         let disk = DiskId::of_vm(self.vm);
-        // Without a source, the point of a stopped VM was not compared with the version of its disks.
+        // `Stage::Commit` compares the point of a stopped VM with the version of its disks only if there is a source. A
+        // point that was not compared must not be committed.
         let is_checked = !self.is_stopped || self.source(state).is_some();
         let point = if is_checked { self.point } else { None };
         let disks = match state.disk_group(disk) {
@@ -414,7 +418,8 @@ impl Arrival {
         Stage::Disks
     }
 
-    /// Copies points until one is short, or until they do not get shorter.
+    /// Returns the stage after a successful copy. Copying repeats until a copy is short, or until the copies stop
+    /// getting shorter. In the second case, a live migration is cancelled, and a cold one goes on.
     fn stage_after_copy(&mut self, has_snapshots: bool, now_ms: u64) -> Stage {
         let pace = &mut self.pace;
         let duration_ms = now_ms.saturating_sub(pace.begun_ms);

@@ -59,7 +59,8 @@ impl DiskGroup {
 }
 
 impl State {
-    /// Returns none while no node can give this node's replica of a group a point.
+    /// Returns the source for this node's replica of a group. Returns `None` if the group has no other node to copy
+    /// from, waits for a promotion, or needs no replica here.
     pub fn replica_source(&self, id: DiskId, me: NodeId) -> Option<ReplicaSource> {
         let group = self.disk_group(id)?;
         let node = group.node?;
@@ -88,7 +89,7 @@ impl State {
         })
     }
 
-    /// Returns a group of this node, if another node has to keep a replica of all its disks.
+    /// Returns the group if it is on this node, and node `asking` has to keep a replica of all its disks.
     pub fn served_group(&self, id: DiskId, me: NodeId, asking: NodeId) -> Option<DiskGroup> {
         let group = self.disk_group(id)?;
         if group.node != Some(me) || !is_replica_of(self, &group, asking) {
@@ -97,7 +98,7 @@ impl State {
         Some(group)
     }
 
-    /// Returns the report for a replica that has a complete point, unless the state knows that.
+    /// Returns the report for a replica that has a complete point, or `None` if the state already lists it as whole.
     pub fn report_of_whole_replica(&self, group: &DiskGroup, me: NodeId) -> Option<StorageReport> {
         let source = self.replica_source(group.id, me);
         if source.is_some_and(|source| source.is_listed_as_whole) {
@@ -144,7 +145,8 @@ pub enum CopyStep {
     Flush,
     /// Tell the source that the replica has this point.
     Confirm(PointInfo),
-    /// Report that the volume has arrived here, after this number of releases.
+    /// Report that the volume has arrived here. The number is its `Volume::releases`, by which apply rejects a stale
+    /// copy.
     TakeVolume(u64),
     /// Copy the snapshots of the VM, as far as the time allows.
     CopySnapshots,
@@ -171,7 +173,7 @@ pub struct CopyRound {
     point: Option<PointInfo>,
     stage: Stage,
     is_for_last_writes: bool,
-    /// True if the replica is of an earlier release, and gets its stamps by a comparison.
+    /// True if an earlier release has written the replica without stamps. The replica gets them by a comparison.
     needs_stamps: bool,
     bug: Option<PlantedBug>,
 }
@@ -199,7 +201,8 @@ impl CopyRound {
         }
     }
 
-    /// Has the round compare a replica without stamps, whose point may not describe its data.
+    /// If `needs_stamps`, the round compares the replica with its source: without stamps, the replica's point may not
+    /// describe its data.
     pub fn with_missing_stamps(self, needs_stamps: bool) -> Self {
         Self {
             needs_stamps,
@@ -222,7 +225,7 @@ impl CopyRound {
         self.point
     }
 
-    /// Returns the next step, or none at the end of the round.
+    /// Returns the next step, or `None` at the end of the round.
     ///
     /// # Errors
     /// When a volume that moves here has changed during the round.
@@ -291,7 +294,8 @@ impl CopyRound {
         Some(state.storage.volumes.get(&volume)?.releases)
     }
 
-    /// Records the point that has arrived. Without one, the source has no record of the changes.
+    /// Records the point that has arrived. `None` means that the source has no record of the changed blocks, so the
+    /// round falls back to a comparison.
     ///
     /// # Errors
     /// When the guest is paused, and cannot wait for a comparison.

@@ -15,7 +15,7 @@ pub struct DeletionFacts {
     pub has_sought_snapshot: bool,
     /// Node that has answered after [`DeletionStep::Ask`].
     pub answering: Option<NodeId>,
-    /// Node that has not.
+    /// Node that has not answered after `DeletionStep::Ask`.
     pub silent: Option<NodeId>,
 }
 
@@ -67,7 +67,8 @@ impl State {
                 Original::Missing(node) => node != Some(me),
                 Original::Deleted => false,
             };
-            // Below that level, the deletion waits until the disk's node answers.
+            // Below feature level 4, a node cannot report that it keeps the replica. So the deletion waits until the
+            // disk's node answers.
             if is_last_copy && self.level < FeatureLevel::FOURTH {
                 return DeletionStep::Wait;
             }

@@ -40,13 +40,14 @@ pub enum OldGuest {
 pub struct Demotion {
     /// Their VM.
     pub vm: VmId,
-    /// The disks, in their order. The VM's own comes last, because its folder shows that work is left.
+    /// The disks, in the order of their demotion. The VM's own disk comes last: after an interruption, the VM's folder
+    /// shows that work is left.
     pub disks: Vec<DiskId>,
-    /// Point that they get, without its authority.
+    /// Point that the disks get as a replica. Its `login` is not set yet.
     pub point: Option<PointInfo>,
-    /// Authority that their guest trusts, as the state has it.
+    /// Certificate authority for logins that the guest on these disks trusts, according to the state.
     pub login: Option<PointLogin>,
-    /// True if the VM's folder has no disk that has moved, and goes to the trash.
+    /// True if the VM's folder goes to the trash, because the VM's own disk is not among the disks that have moved.
     pub discards_folder: bool,
 }
 
@@ -107,13 +108,14 @@ impl State {
             Some((OldGuest::Ended { at, is_clean }, epoch)) if epoch == salvage.at.epoch => {
                 if facts.snapshot.is_none() {
                     match later_writes(self, salvage, me, facts, at) {
+                        // Only a guest that has ended cleanly can do without the snapshot of its last writes.
                         LaterWrites::NotKnownYet if is_clean => return SalvageStep::Wait,
                         LaterWrites::Absent if is_clean => {}
                         _ => return SalvageStep::Save(at),
                     }
                 }
             }
-            // An earlier attempt has ended before its report.
+            // An earlier attempt has demoted the disks, and was interrupted before its report.
             None if facts.has_replica => {}
             _ => return SalvageStep::give_up(id, "it has no files of that placement"),
         }
@@ -126,7 +128,8 @@ impl State {
             discards_folder: false,
         };
         demotion.disks.reverse();
-        // As a replica, the disks lack all that the VM has written since its failover.
+        // The new replica gets the time of the point from which the VM has continued, because it lacks all that the VM
+        // has written since.
         if self.level >= FeatureLevel::FOURTH {
             demotion.point = Some(PointInfo::new(id.into(), salvage.point_at));
         }
@@ -145,7 +148,8 @@ impl State {
             .collect()
     }
 
-    /// Returns the authority that the guest of the old disks trusts. Later rotations have reached only the new disks.
+    /// Returns the certificate authority for logins that the guest of the old disks trusts. Rotations since the
+    /// failover have reached only the new disks.
     pub fn login_of_old_disks(&self, salvage: &Salvage) -> Option<PointLogin> {
         salvage.login.or_else(|| self.login_of_guest(salvage.vm))
     }
@@ -153,7 +157,7 @@ impl State {
     /// Plans the demotion of the files that a migration has left on this node, once their guest has ended.
     pub fn plan_vacating(&self, id: PointId, folder: Option<OldFolder>) -> Option<Demotion> {
         let departure = self.moves.departures.get(&id)?;
-        // A later folder belongs to the VM's return.
+        // A folder of a later epoch means that the VM has returned to this node. That folder must not be demoted.
         let folder = folder.filter(|folder| folder.epoch <= departure.at.epoch);
         if folder.is_some_and(|folder| folder.guest == OldGuest::Running) {
             return None;

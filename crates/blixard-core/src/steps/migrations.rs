@@ -9,7 +9,7 @@ use super::reason_of;
 use crate::migration::{Migration, MigrationStep};
 use crate::{HolderId, NodeId, OperationId, State, VmId};
 
-/// Time for which the other node of a migration may not answer, as during its restart.
+/// Longest time for which the other node of a migration may be silent, for example while it restarts.
 pub const SILENCE_MS_MAX: u64 = 20_000;
 
 /// Part that a node has in what happens to a VM.
@@ -60,7 +60,8 @@ impl FollowedMigrations {
         self.0.keys().map(|vm| NodeStep::Moves(*vm))
     }
 
-    /// Returns the part that this node has to take next. It takes none before a failed clean-up has succeeded.
+    /// Returns the role that this node has to take next for a VM. Returns `None` until a clean-up that has begun
+    /// succeeds.
     pub fn next_role(&self, state: &State, vm: VmId, me: NodeId) -> Option<MigrationRole> {
         if self.0.get(&vm)?.is_cleaning_up {
             return None;

@@ -40,7 +40,8 @@ pub use promotion::{PendingPromotion, PromotionFacts, PromotionPlan, SnapshotFat
 // Names of release 0.4.0.
 pub use {FollowedMigrations as FollowedMoves, MigrationRole as MoveRole, NodeStep as NodeTask};
 
-/// Mistake that the simulator plants in these steps, to show that it would find it. A tidy rule keeps it out of nodes.
+/// Mistake that the simulator plants in these steps, to show that its checks would find it. A rule of `cargo xtask
+/// tidy` keeps it out of the code of real nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PlantedBug {
     /// A replica confirms a point that it has not flushed.
@@ -65,7 +66,7 @@ pub enum StepError {
     PointLost,
 }
 
-/// Returns the text of an error in the form that a command may have.
+/// Returns the text of an error as a command may carry it: without control characters, and cut to the length limit.
 pub fn reason_of(error: impl ToString) -> String {
     let mut reason = error.to_string().replace(char::is_control, " ");
     reason.truncate(reason.floor_char_boundary(limits::EVENT_REASON_BYTES_MAX));

@@ -26,7 +26,7 @@ pub enum NodeStep {
     Attachments(VmId),
     /// Moves the copy of a disk to another pool.
     Relocate(DiskId),
-    /// Reads the stamp of an own disk, and reports it.
+    /// Reads the stamp of a disk that this node has itself, not as a replica, and reports the stamp.
     Stamp(DiskId),
 }
 
@@ -42,7 +42,7 @@ pub enum AwaitedFacts {
         /// Its replica of the VM.
         replica: Option<Replica>,
     },
-    /// The points that a guest has to have.
+    /// The snapshots and backups that have to be attached to a guest.
     Attachments(Option<GuestAttachments>),
     /// The change of pool that is due.
     Relocation(Option<Relocation>),
@@ -128,7 +128,7 @@ impl State {
         match step {
             NodeStep::Disk(DiskStep::Replicate(group)) => {
                 let mut source = self.replica_source(group, me);
-                // The replica reports this change itself.
+                // The step's own report changes this flag, which must not end the wait. So the flag is masked.
                 if let Some(source) = &mut source {
                     source.is_listed_as_whole = false;
                 }

@@ -38,7 +38,7 @@ pub struct PromotionPlan {
 /// Snapshots that have come with a promoted replica.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct SnapshotFates {
-    /// Those that the VM has.
+    /// Snapshots that the state lists for the VM.
     pub listed: Vec<PointId>,
     /// Those that a user has deleted since.
     pub deleted: Vec<PointId>,
@@ -70,7 +70,8 @@ impl State {
         })
     }
 
-    /// Decides about the snapshots that a promotion has brought to a VM. Those that wait for their collection stay.
+    /// Sorts the snapshots that a promotion has brought to a VM. A snapshot that a salvage has yet to give back to the
+    /// VM is in neither list, so its files stay.
     pub fn snapshot_fates(&self, vm: VmId, me: NodeId, present: Vec<PointId>) -> SnapshotFates {
         let snapshots = &self.points_of(vm).snapshots;
         let uncollected = self.uncollected_snapshots(vm, me);

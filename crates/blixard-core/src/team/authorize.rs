@@ -67,7 +67,8 @@ pub(crate) fn check_role_for(
     }
 }
 
-/// Returns the project of the first object that a change names. The plans keep all others in the same project.
+/// Returns the project of the first object that a change names. The checks of each command ensure that its other
+/// objects are in the same project.
 fn reach_of(state: &State, change: &Change) -> Reach {
     #[allow(deprecated, reason = "logs have commands with deprecated forms")]
     match change {

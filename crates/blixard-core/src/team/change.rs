@@ -70,7 +70,8 @@ pub(crate) fn change_teams(state: &mut State, change: &TeamChange, at: UnixMs) -
     }
 }
 
-/// Returns the events of a change that is about to be applied. Logins have none: they would evict all others.
+/// Returns the events of a change that is about to be applied. Logins cause no events: they are so frequent that they
+/// would push all other events out of the history.
 pub(crate) fn team_events(state: &State, change: &TeamChange) -> Vec<EventKind> {
     match change {
         TeamChange::Grant(_, name, grant) => vec![EventKind::ClientGranted {

@@ -91,7 +91,8 @@ fn claim<'a>(claims: &'a Claims, name: &str) -> Option<&'a Value> {
         .try_fold(claims.get(first)?, |value, key| value.get(key))
 }
 
-/// At many providers, users enter their address themselves.
+/// Returns true for the claim `email` if the provider marks it as unverified. At many providers, users can enter any
+/// address.
 fn is_unverified(claims: &Claims, name: &str) -> bool {
     let mark = claims.get("email_verified");
     name == "email" && mark.is_some_and(|mark| *mark == false || *mark == "false")
@@ -129,7 +130,7 @@ pub(super) fn has(claims: &Claims, name: &str, wanted: &str) -> bool {
         && claim(claims, name).is_some_and(|value| has_value(name, value, wanted))
 }
 
-/// Returns the reason why a condition fails through no fault of the rule.
+/// Returns the reason if a condition fails only because the provider has not verified the claim, or has left it out.
 pub(super) fn obstacle(claims: &Claims, name: &str, wanted: &str) -> Option<&'static str> {
     let value = claim(claims, name);
     if is_unverified(claims, name) && value.is_some_and(|value| has_value(name, value, wanted)) {

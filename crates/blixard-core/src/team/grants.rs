@@ -1,4 +1,5 @@
-//! Gives and takes the grants that end or hold for one project, also by the rules of single sign-on.
+//! Gives and revokes the grants that expire or are limited to one project, including those from rules of single
+//! sign-on.
 
 use super::record::TeamChange;
 use super::refusal::TeamRefusal;
@@ -117,7 +118,8 @@ pub(super) fn grant_role(
     Ok(Answer::Done)
 }
 
-/// Returns the record of a key. The caller has to give a new one a grant.
+/// Returns the record of a key, and creates it if needed. The caller must add a grant to a new record, because the
+/// state allows no key without a grant.
 fn key_grants<'a>(
     state: &'a mut State,
     key: EndpointId,
@@ -156,6 +158,8 @@ pub(super) fn set_provider(state: &mut State, provider: Option<&IdentityProvider
     if let Some(provider) = provider {
         provider.check()?;
     }
+    // Users of another issuer lose the grants that rules have given them. Grants from admins, and those of CI jobs,
+    // stay.
     let rules = state.teams.rules.clone();
     let issuer = provider.map(|provider| &provider.issuer);
     state.retain_grants(|identity, grant| {
@@ -252,7 +256,8 @@ pub(super) fn sign_in(state: &mut State, sign_in: &SignIn, at: UnixMs) -> Outcom
     Ok(Answer::Done)
 }
 
-/// Returns false for a CI job. The jobs of one subject differ in their claims, so one says nothing about another.
+/// Returns true for the login of a user, and false for that of a CI job. CI jobs of one subject differ in their claims,
+/// so the login of one job must not end the roles of another.
 fn is_of_user(state: &State, sign_in: &SignIn) -> bool {
     let provider = state.teams.provider.as_ref();
     let mut rules = sign_in

@@ -18,7 +18,7 @@ use crate::{EndpointId, ProjectName, RuleId};
 const USER_TTL_S: u64 = 12 * 60 * 60;
 /// Time for which the grants of a CI job hold, unless its rule has another.
 const JOB_TTL_S: u64 = 60 * 60;
-/// Length of the certificates of a provider. One takes up to 2 KiB.
+/// Most bytes of all certificates of a provider. One certificate takes up to 2 KiB.
 const CERTIFICATES_BYTES_MAX: usize = 16 << 10;
 /// Claims that all tokens of an issuer may share, so that they name no user or job.
 const GENERAL_CLAIMS: [&str; 3] = ["iss", "aud", "azp"];

@@ -22,8 +22,9 @@ use crate::{
 /// Length of the name or id in the record of an emptied trash.
 const NAME_BYTES_MAX: usize = 128;
 
-/// Returns the id of the snapshot that a restore makes of the placement which it ends. It differs from that of the
-/// entry, because a failover may overtake the restore, and a user then restores the same entry again.
+/// Returns the id of the salvage for the disks that a restore leaves on the VM's old node. The id depends on the epoch
+/// as well as on the trash entry, because a failover may overtake the restore, and a user then restores the same entry
+/// again.
 fn id_of_left_files(entry: PointId, epoch: u64) -> PointId {
     PointId((u64::from_be_bytes(entry.0) ^ epoch.reverse_bits()).to_be_bytes())
 }
@@ -198,7 +199,8 @@ fn leave_present_disks(
     if state.runs_under_lease(vm) || is_here && vm.may_have_guest() {
         return Err(VmRefusal::NotStopped { vm: name.clone() }.into());
     }
-    // No command cancels a committed move, and its new node may be lost. The new placement ends it.
+    // A restore on another node is allowed during a committed migration: no command can cancel that migration, and its
+    // new node may be lost. The new placement ends the migration.
     let is_committed = state
         .moves
         .active

@@ -9,8 +9,8 @@ use crate::stamp::Stamp;
 use crate::{NodeId, State};
 
 impl State {
-    /// Checks that no replica is newer than the entry of the trash which is about to replace a lost group. The answers
-    /// decide, because the state learns only later that a replica is whole.
+    /// Checks that no replica is newer than the entry of the trash which is about to replace a lost group. It uses the
+    /// `answers` of the replicas' nodes, because the state learns only later that a replica is whole.
     ///
     /// # Errors
     /// The node with the newest replica, and the next step.
@@ -23,7 +23,7 @@ impl State {
         self.check_stamped_entry_is_newest(group, restoration, &[], answers)
     }
 
-    /// Checks the same for an entry whose disks have these stamps.
+    /// Does the check of `check_entry_is_newest` for an entry whose disks have these stamps.
     #[doc(hidden)]
     pub fn check_stamped_entry_is_newest(
         &self,

@@ -33,7 +33,7 @@ pub struct Restoration {
     pub entry: Promotion,
     /// Instant of its content.
     pub point_at: UnixMs,
-    /// Its further disks. Those that an existing VM still has are restored with the VM's own.
+    /// The entry's volumes. Those that an existing VM still has are restored together with the VM's own disk.
     pub volumes: Vec<DiskId>,
     /// Node that an existing VM or volume must have now.
     pub from: Option<NodeId>,

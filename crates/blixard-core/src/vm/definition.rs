@@ -442,7 +442,7 @@ impl VmDefinition {
             .unwrap_or(&NONE)
     }
 
-    /// Returns that card for a change. Adds it if there is none.
+    /// Returns the main card for a change, and adds it if there is none.
     pub fn card_mut(&mut self) -> &mut CardDefinition {
         if self.network_cards.iter().all(|card| card.lan().is_some()) {
             self.network_cards.push(CardDefinition::default());

@@ -1,8 +1,8 @@
 //! Keeps the definitions of VMs in the state.
 //!
-//! Snapshots store each VM in the released forms, which cannot grow. The section `definitions` adds the fields in which
-//! a definition differs from what those forms describe. So a new property is stored without a change here. In memory,
-//! each VM has its whole definition.
+//! Raft snapshots store each VM in the released forms, `VmSpec` and `VmOptions`, which cannot gain fields. The section
+//! `definitions` adds the fields in which a definition differs from what those forms describe. So a new property is
+//! stored without a change here. In memory, each VM has its whole definition.
 #![allow(
     deprecated,
     reason = "this module keeps the deprecated fields of the state up to date"
@@ -140,7 +140,7 @@ pub(crate) fn restore_additions(
     Ok(())
 }
 
-/// Builds the definitions of all other VMs of a snapshot.
+/// Builds the definitions of the VMs that have no additions in a snapshot.
 pub(crate) fn restore_definitions(state: &mut State) {
     let mut restored = Vec::new();
     for vm in state.vms.values() {

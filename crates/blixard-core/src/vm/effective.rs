@@ -27,7 +27,7 @@ impl State {
         self.replicas_chosen(vm).max(self.has_ha(vm).into())
     }
 
-    /// Returns the same without the replica that HA needs.
+    /// Returns `replicas_wanted` without the minimum of one replica that HA needs.
     pub fn replicas_chosen(&self, vm: &Vm) -> u8 {
         let kept = self.policies.kept_replicas(vm.id);
         self.policies.replicas(&self.definition(vm), kept)
@@ -52,7 +52,8 @@ impl State {
         }
     }
 
-    /// Lets the default values of some settings win over the policies of a definition. `id` is the VM that it changes.
+    /// Makes the default values of `settings` win over policies: adds each setting that a policy would give to
+    /// `ignore_policies`. `id` is the existing VM that gets the definition, if there is one.
     pub fn choose_defaults(
         &self,
         id: Option<VmId>,
@@ -105,7 +106,8 @@ impl State {
             }
         }
 
-        // A policy that gives as many takes them over, so that it can lower their number later.
+        // If the policies give at least `kept` replicas, the VM needs no kept replicas. Returning 0 lets a policy lower
+        // the number later.
         let has_ha = policies.source(definition, PolicySetting::Ha).is_some();
         if policies.replicas(definition, has_ha.into()) >= kept {
             return 0;
@@ -123,7 +125,7 @@ impl State {
         }
     }
 
-    /// Removes the results of the schedules that a VM no longer has, which nothing would ever replace.
+    /// Removes the failures and results of the schedules that a VM no longer has. No later run would ever replace them.
     pub(crate) fn forget_ended_schedules(&mut self, id: VmId, before: ScheduleSettings) {
         let now = self.schedules_of(id);
         let Some(points) = self.points.vms.get_mut(&id) else {

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::definition::{BackupPolicy, Policy, PolicySetting, Rpo, VmDefinition};
 use crate::{PolicyName, ProjectName, Revision, VmId};
 
-/// Policies, and the replicas that have outlived theirs.
+/// The policies, and the replicas that VMs keep from a policy which no longer selects them.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Policies {

@@ -315,7 +315,7 @@ pub enum Phase {
     Stopping,
     /// The guest does not run, as requested.
     Stopped {
-        /// End of the guest, in words; nothing when it never ran.
+        /// Description of how the guest ended; `None` if it never ran.
         reason: Option<String>,
     },
     /// The guest ended by itself, or could not be started.

@@ -98,7 +98,8 @@ impl State {
         ) else {
             return Ok(());
         };
-        // A VM that is being deleted cannot be changed.
+        // The usual advice, to detach the volume, cannot be followed for a VM that is being deleted. So that case has
+        // its own refusal.
         if let Some(node) = vm.placement.map(|at| at.node)
             && vm.desired.deleting
             && self.level >= FeatureLevel::FOURTH
@@ -117,8 +118,8 @@ impl State {
         .into())
     }
 
-    /// Gives a VM the volumes that it lists, and those without a file its node. Releases the unlisted ones that its guest
-    /// cannot have.
+    /// Assigns to a VM the volumes that it lists, and places those without a file on the VM's node. Releases an
+    /// unlisted volume at once if that node has no file of it, because the guest cannot have it open.
     pub(crate) fn assign_volumes(&mut self, id: VmId) {
         let Some(vm) = self.vms.get(&id) else { return };
         let node = vm.placement.map(|placement| placement.node);
@@ -149,6 +150,7 @@ impl State {
         }
     }
 
+    /// Takes a volume from its VM. The guest may have written to it, so `releases` rises, and the stamp is read again.
     pub(crate) fn release(&mut self, id: DiskId) {
         let Some(volume) = self.storage.volumes.get_mut(&id) else {
             return;
@@ -166,7 +168,7 @@ impl State {
         self.reread_stamp(id);
     }
 
-    /// Checks that a VM has a volume for each one of a point.
+    /// Checks that a VM has a volume with the same serial number, and at least the size, for each volume of a point.
     ///
     /// # Errors
     /// When it lacks one.
@@ -190,7 +192,7 @@ impl State {
         .into())
     }
 
-    /// Removes volumes that no VM has got yet, so that no node has them.
+    /// Removes volumes that were just added. No VM has had them yet, so no node has a file to delete.
     pub(crate) fn remove_new_volumes(&mut self, names: &[VolumeName]) {
         self.storage
             .volumes
@@ -205,6 +207,7 @@ pub(crate) fn define_volume(
     at: UnixMs,
 ) -> Outcome {
     state.check_volume(id, definition)?;
+    // The image matters only until the file is made. A new volume keeps the image's id in `source`.
     let stored = VolumeDefinition {
         image: None,
         ..definition.clone()
@@ -351,6 +354,9 @@ pub(crate) fn report_released(state: &mut State, id: DiskId, node: NodeId, vm: V
     Ok(Answer::Done)
 }
 
+/// Applies the report that a node has a whole replica of a volume that moves there, and begins the promotion.
+/// `releases` is the value of `Volume::releases` for the copied content. If it has risen since, the replica may be
+/// stale.
 pub(crate) fn report_arrival(
     state: &mut State,
     id: DiskId,
@@ -378,7 +384,8 @@ pub(crate) fn report_arrival(
     Ok(Answer::Done)
 }
 
-/// Adds empty volumes for the copy of a point, in the pool of its VM. Returns their names. It adds none if it fails.
+/// Adds an empty volume for each volume of the point from which the new VM `vm` is made, and returns their names. Each
+/// is in the pool that the point names, or else in the pool of `vm`. Adds no volume if it fails.
 pub(crate) fn add_volumes_for(
     state: &mut State,
     vm: &VmDefinition,

@@ -101,11 +101,13 @@ fn calendar_periods(single: i64, at: UnixMs, clock: &Clock) -> Periods {
     [single, hour, day, week, month, month.div_euclid(12)]
 }
 
-/// Numbers of hours, days and so on, whose newest backup stays. Periods without a backup do not count.
+/// For each unit, such as hours or days, the number of recent periods whose newest backup stays. Periods without a
+/// backup do not count.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Retention([u16; RETENTION_UNITS.len()]);
 
 impl Retention {
+    /// Keeps all backups: counts that are all 0 stand for `all`.
     const ALL: Self = Self([0; RETENTION_UNITS.len()]);
 
     /// Returns the positions of the backups that may be deleted. Their times must be sorted, the newest first.
@@ -122,15 +124,15 @@ impl Retention {
     /// Returns the positions of those points of a schedule that may be deleted. Their times must be sorted, the newest
     /// first.
     ///
-    /// The periods since the newest count as if they had got their points. So the points of an earlier schedule expire
-    /// when that schedule would have deleted them.
+    /// Each period between the newest point and `now` uses up the counts, as if the schedule had made a point in it. So
+    /// the points of an earlier schedule expire when that schedule would have deleted them.
     pub(crate) fn expired_of(self, every: Schedule, times: &[UnixMs], now: UnixMs) -> Vec<usize> {
         let newest = match times.first() {
             Some(newest) if self != Self::ALL => newest,
             _ => return Vec::new(),
         };
         let clock = every.clock();
-        // More points than the schedule asks for must not push older ones out.
+        // Points in one period of the schedule count as one, so that extra points do not push older ones out.
         let periods = |at: UnixMs| calendar_periods(every.period(at), at, &clock);
 
         let present = periods(now);

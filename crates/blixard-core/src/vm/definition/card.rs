@@ -131,7 +131,7 @@ pub struct Allow {
 pub(crate) enum Selector {
     /// A VM of the same project, by its name without the project.
     Name(VmName),
-    /// A VM of this project, by such a name.
+    /// A VM of the given project, by its name without the project.
     InProject(VmName, ProjectName),
     /// The VMs of the same project that have a label.
     Label(String, String),
@@ -239,7 +239,8 @@ impl Allow {
             }
             _ if vm.name.project() != project => false,
             Selector::Name(name) => base == Some(name.as_str()),
-            // Operators choose the labels of VMs, and must not get a client's access by one.
+            // `client=NAME` admits a client, never a VM. Otherwise an operator could give a VM that label, and so get
+            // the client's access.
             Selector::Label(key, _) if key == CLIENT_KEY => false,
             Selector::Label(key, value) => vm.labels.get(key) == Some(value),
         }

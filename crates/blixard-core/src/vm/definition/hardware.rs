@@ -178,7 +178,7 @@ impl Hardware {
         }
     }
 
-    /// Returns what a guest that has booted loses when a property gets its value in this hardware.
+    /// Returns a warning if changing `property` to its value in this hardware makes an already booted guest lose data.
     pub(crate) fn loss_by(&self, property: &str) -> Option<&'static str> {
         let replaces_variables = property == "hardware.secure_boot" && self.needs_secure_firmware();
         replaces_variables

@@ -28,7 +28,8 @@ impl LanAddress {
         u32::MAX.checked_shr(self.bits.into()).unwrap_or(0)
     }
 
-    /// Returns false for the address of the network itself, for its broadcast address, and for those of no card.
+    /// Returns false for the address of the network itself, its broadcast address, and loopback, multicast and reserved
+    /// addresses. Networks of /31 and /32 have no network or broadcast address.
     fn is_of_a_host(self) -> bool {
         let host = self.address.to_bits() & self.host_mask();
         (self.bits > 30 || host != 0 && host != self.host_mask())

@@ -113,7 +113,7 @@ impl Policy {
         }
     }
 
-    /// Returns that value for people.
+    /// Returns the policy's value for a setting as text, or `None` if the policy does not give the setting.
     pub fn value_of(&self, setting: PolicySetting) -> Option<String> {
         match setting {
             PolicySetting::Ha => self.ha.then(|| "on".to_owned()),
@@ -162,7 +162,7 @@ impl VmDefinition {
     /// Returns true if a policy may give a setting to the VM.
     pub(crate) fn leaves_open(&self, setting: PolicySetting) -> bool {
         let is_own = match setting {
-            // A guest that is suspended with its host stays there.
+            // A guest that is suspended when its host shuts down has to stay on that host, so no policy may give it HA.
             PolicySetting::Ha => self.ha || self.on_host_shutdown == OnHostShutdown::Suspend,
             PolicySetting::Replicas => self.replicas > 0,
             PolicySetting::Rpo => self.rpo != Rpo::default(),

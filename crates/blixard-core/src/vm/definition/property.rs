@@ -40,7 +40,7 @@ impl fmt::Display for Applies {
     }
 }
 
-/// Property of a definition, in a form in which equal meanings are equal.
+/// Property of a definition in a normalized form: two values that mean the same have equal `items`.
 pub(super) struct Property {
     pub(super) path: &'static str,
     pub(super) applies: Applies,

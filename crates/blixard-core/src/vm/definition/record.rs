@@ -26,7 +26,8 @@ pub struct Definitions(pub(crate) BTreeMap<VmId, Stored>);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Stored {
     pub(crate) definition: VmDefinition,
-    /// Fields in which the definition differs from the released forms, as a JSON object. Empty without any.
+    /// Fields in which the definition differs from what the released forms `VmSpec` and `VmOptions` describe, as a JSON
+    /// object. An empty string if no field differs.
     pub(crate) additions: Box<str>,
 }
 
@@ -109,7 +110,7 @@ impl Vm {
         self.spec.resources()
     }
 
-    /// Returns those resources without the disk, which each pool counts for itself.
+    /// Returns the `reserved` resources without the disk, because disk space is counted for each pool.
     pub(crate) fn reserved_for_guest(&self) -> Resources {
         Resources {
             disk_mib: 0,

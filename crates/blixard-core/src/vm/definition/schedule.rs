@@ -69,7 +69,8 @@ impl Cycle {
     /// Returns the number of the cycle that contains a local time. Weeks begin on Monday.
     pub(super) fn number(self, local_s: i64) -> i64 {
         match self {
-            // Releases must agree on the periods, and the first has counted from the week before.
+            // All releases must agree on the periods. The first release with schedules counted from one week earlier,
+            // so `WEEK_S` has to stay in the sum.
             Self::Seconds(length_s) => (local_s + SINCE_MONDAY_S + WEEK_S).div_euclid(length_s),
             Self::Month => month_of(local_s),
         }
@@ -240,7 +241,7 @@ impl Text for Schedule {
 
     fn parse(given: &str) -> Result<Self, String> {
         let text = given.trim();
-        // Other programs write months so.
+        // Other programs write months as `M`. In lower case, that would silently mean minutes here.
         if let Some(count) = text.strip_suffix('M')
             && let Ok(count) = count.parse::<u32>()
         {

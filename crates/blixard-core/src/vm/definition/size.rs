@@ -10,7 +10,7 @@ use super::text::{self, Text};
 
 /// Units, each with its size as a power of two in KiB.
 const UNITS: [(&str, u32); 4] = [("K", 0), ("M", 10), ("G", 20), ("T", 30)];
-/// Most digits of a number. With them, no unit makes it overflow 128 bits.
+/// Most digits of a number. With this limit, the size in KiB fits into 128 bits for every unit.
 const DIGITS_MAX: usize = 24;
 
 /// Size in whole MiB. As text it has a unit, such as `512M` or `1.5G`, in powers of 1024.
