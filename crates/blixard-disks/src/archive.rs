@@ -85,7 +85,8 @@ impl Archive {
                 continue;
             }
 
-            // The reader seeks over files, and takes the end of the input for the end of the archive.
+            // The `tar` crate seeks over the content of files, and takes the end of the input for the end of the
+            // archive. So it would not notice a truncated file.
             let stored_bytes = if kind.is_gnu_sparse() {
                 entry.header().entry_size()?
             } else {
@@ -98,7 +99,7 @@ impl Archive {
                 )));
             }
 
-            // The reader would return such a file without its holes.
+            // The `tar` crate would return a sparse file in the PAX format without its holes.
             let mut extensions = entry
                 .pax_extensions()
                 .map_err(damaged)?
@@ -185,7 +186,8 @@ impl Archive {
         Entry::new(0, name.as_bytes(), file.metadata()?.len(), &mut file).map(Some)
     }
 
-    /// Returns a file of a folder itself, after checking it. Returns `None` in an archive, from which it must be copied.
+    /// Opens a file of a folder for use without a copy, after checking its hash if the manifest has one. Returns `None`
+    /// for a tar or zip archive, from which the caller has to copy the file.
     pub(super) fn in_place(&mut self, entry: &Entry) -> Result<Option<File>, Flaw> {
         let file = self.file_in_folder(&entry.name)?;
         if file.is_some() && self.hashes.contains_key(&entry.name) {
@@ -279,7 +281,8 @@ impl Archive {
 
 /// Decodes a descriptor. Bytes of an unknown encoding, as in its comments, do not matter.
 pub(super) fn decode(text: &[u8]) -> String {
-    // An editor that converts a file to UTF-8 leaves its declaration as it is.
+    // Valid UTF-8 wins over the declared encoding: an editor that converts a file to UTF-8 leaves the declaration as it
+    // is.
     if str::from_utf8(text).is_err()
         && let Some(encoding) = declared_encoding(text)
     {
@@ -329,7 +332,7 @@ fn open_within(folder: &Path, name: &str) -> Result<Option<File>, Flaw> {
     path.is_file().then(open).transpose()
 }
 
-/// Adds an entry, unless it has the attributes that macOS stores beside a file, under a similar name.
+/// Adds an entry, unless it is a `._NAME` file, in which macOS stores the attributes of the file `NAME`.
 fn add(entries: &mut Vec<Entry>, entry: Entry) -> Result<(), Flaw> {
     if entries.len() >= ENTRIES_MAX {
         return Err(Flaw::Refused(format!(
