@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 /// Version of the encoding, which is its first byte.
 const FORMAT: u8 = 1;
-/// Limit on the length of an encoded listing. It suffices for as many entries as allowed with paths of 150 bytes.
+/// Limit on the length of an encoded listing. It suffices for `ENTRIES_MAX` entries with paths of 150 bytes.
 pub const LISTING_BYTES_MAX: usize = 16 << 20;
 /// Limit on the entries of a share. Each becomes a file, a folder or a link, and takes memory on both sides.
 pub const ENTRIES_MAX: usize = 100_000;

@@ -242,8 +242,9 @@ impl Shares {
         loop {
             let now = clock::now();
             let is_clock_set = opened.elapsed() >= CLOCK_SET_AFTER;
-            // Expired shares are refused at once. Those from before the start are removed later: if the clock is ahead,
-            // they will be valid again.
+            // Requests for an expired share are refused in any case. A share from before this node's start is removed
+            // only after `CLOCK_SET_AFTER`: the host's clock may be ahead, and the share is valid again once the clock
+            // is corrected.
             let (expired, next_at) = {
                 let shares = shares.borrow_and_update();
                 let expired: Vec<ShareId> = shares

@@ -96,7 +96,8 @@ impl Packed {
             files: VecDeque::new(),
         };
         let root = fs::metadata(path).map_err(read(path))?;
-        // Stack of the paths that are still to be read, the next one last.
+        // Stack of the entries that are still to be read, the next one last. Each has its path on this host, its path
+        // within the share, and its metadata.
         let mut rest = vec![(path.to_owned(), Vec::new(), root)];
         while let Some((path, below, meta)) = rest.pop() {
             if packed.listing.entries.len() == ENTRIES_MAX {
@@ -119,6 +120,7 @@ impl Packed {
                         return Err(ListingError::TooLong.into());
                     }
                 }
+                // Descending order, so that the stack yields the ascending order that a listing needs.
                 inner.sort_by(|one, other| other.1.cmp(&one.1));
                 rest.extend(inner);
                 (mode, Kind::Folder)

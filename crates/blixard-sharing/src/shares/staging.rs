@@ -1,5 +1,5 @@
-//! Writes a fetch to the disk. Its content grows under a hidden name beside the target, which it gets when it is
-//! complete.
+//! Writes a fetch to the disk. The content grows under a hidden name beside the target, and is renamed to the target
+//! when it is complete.
 //!
 //! ```text
 //! .NAME.<hash>.part      grows in the listing's order -> renamed to NAME
@@ -102,6 +102,7 @@ struct Piece {
 pub(super) struct Staging {
     listing: Arc<Listing>,
     target: PathBuf,
+    /// Hidden file or folder beside the target, in which the content grows.
     root: PathBuf,
     pieces: Vec<Piece>,
     /// Length of the content that is on the disk, from its beginning.
@@ -194,7 +195,7 @@ impl Staging {
             }
         }
         if self.done_bytes < self.listing.bytes() {
-            // A request has to begin at a boundary between verified pieces.
+            // A request has to begin at a multiple of `PIECE_BYTES`, the unit in which a blob is verified.
             self.done_bytes -= self.done_bytes % PIECE_BYTES;
         }
         if self.done_bytes == 0 {
@@ -471,7 +472,8 @@ fn reopen(path: &Path) -> Result<File, StagingError> {
     file.open(path).map_err(disk(path))
 }
 
-/// Renames a path to a free one. Not every file system refuses to replace a path, so the caller has checked it too.
+/// Renames a path without replacing `to`. A file system without `RENAME_NOREPLACE` gets a plain rename, so the caller
+/// has to check first that `to` does not exist.
 fn rename(from: &Path, to: &Path) -> io::Result<()> {
     match renameat_with(CWD, from, CWD, to, RenameFlags::NOREPLACE) {
         Err(Errno::INVAL | Errno::NOTSUP) => fs::rename(from, to),
@@ -489,13 +491,14 @@ fn move_to_free_target(root: &Path, target: &Path) -> Result<(), StagingError> {
 
 /// Moves the complete folder to an existing target, whose previous content is at `old` afterwards.
 fn replace(root: &Path, target: &Path, old: &Path) -> Result<(), StagingError> {
-    // Renamed before the exchange. Otherwise, after a kill, the next fetch would continue with the replaced folder.
+    // The new folder first gets the name `old`. An exchange with `root` would leave the replaced folder at `root`, and
+    // after a kill the next fetch would take it for its own partial content.
     rename(root, old).map_err(disk(root))?;
     if renameat_with(CWD, old, CWD, target, RenameFlags::EXCHANGE).is_ok() {
         return Ok(());
     }
     // Not every file system supports the exchange. Without it, there is no target for a moment. After a kill in that
-    // moment both folders are complete, and the next fetch continues with this one.
+    // moment both folders are complete, and the next fetch continues with the new folder at `root`.
     rename(old, root).map_err(disk(old))?;
     rename(target, old).map_err(disk(target))?;
     if let Err(error) = move_to_free_target(root, target) {

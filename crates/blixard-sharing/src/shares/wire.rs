@@ -14,7 +14,7 @@ pub(crate) struct Request {
     pub(crate) secret: [u8; 32],
     /// Requested part.
     pub(crate) part: SharePart,
-    /// Position of the first requested byte, a multiple of the size that is verified together.
+    /// Position of the first requested byte: a multiple of `PIECE_BYTES`, the unit in which a blob is verified.
     pub(crate) from_bytes: u64,
 }
 
