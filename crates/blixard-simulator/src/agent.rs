@@ -64,6 +64,7 @@ struct AgentState {
     fetches: BTreeMap<ImageId, LocalImage>,
     /// Copies that this node is giving up.
     leaving: BTreeSet<ImageId>,
+    /// True while a task proposes reports or the release of a copy. Only one such task runs at a time.
     is_reporting: bool,
     ages: Ages,
 }
@@ -195,8 +196,8 @@ fn release_copy(
             .steps
             .values()
             .any(|kind| *kind == AgentStepKind::Launch);
-        // A report in progress could say that the copy is here after it was given up. Other nodes would then count on
-        // it.
+        // A report in progress could say that the copy is here after it was given up. Other nodes would then count on a
+        // copy that is gone.
         if is_launching || agent_state.is_reporting || !agent_state.leaving.insert(image) {
             return;
         }
@@ -299,7 +300,8 @@ fn carry_out(
         AgentStep::DropImage { image } => {
             world.with_host(number, |host| host.guests.images.remove(&image));
         }
-        // The release of a copy comes first. The next reconciliation checks whether the VM can still be launched.
+        // No launch begins while this node is giving up a copy of an image, which the launch may need. The next
+        // reconciliation checks whether the VM can still be launched.
         AgentStep::Launch { .. } if !agent_state.lock().leaving.is_empty() => {}
         AgentStep::Launch {
             vm,

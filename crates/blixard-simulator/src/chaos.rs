@@ -10,7 +10,7 @@ use super::network::NetworkConditions;
 use super::node::{self, StartMode};
 use super::world::{World, id};
 
-/// Injects faults until the world is calm.
+/// Injects faults until `World::end_faults` is called.
 pub(crate) async fn run(world: Arc<World>) {
     while !world.faults_ended() {
         SimRuntime::sleep(world.rng.millis(100, 2_500)).await;

@@ -1,5 +1,8 @@
 //! Clients of the cluster: some write and read registers, one manages VMs, one proposes invalid placements, and an
 //! operator adds and removes nodes.
+//!
+//! A register is a number in the replicated state. It is stored as the name of a `Client` record, so `GrantClient`
+//! writes it, and the record's key identifies it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -92,6 +95,7 @@ pub(crate) fn client_command(world: &World, change: Change) -> Command {
 /// Writes rising numbers to the client's own registers, and reads the registers of all clients.
 pub(crate) async fn registers(world: Arc<World>, client: u8) {
     let from = OUTSIDE + u64::from(client);
+    // Number of registers that this client has given up. It makes the key of the next register unique.
     let mut used: u16 = 0;
     let mut register = EndpointId([client; 32]);
     let mut number = 0;
@@ -201,7 +205,8 @@ fn definition(world: &World, name: VmName) -> VmDefinition {
     definition
 }
 
-/// Returns the definition of a VM in the replica of some node, if that has the feature level to change it.
+/// Returns the definition of a VM from the state of a random node. Returns `None` if that node is down, does not know
+/// the VM, or is below feature level 3, which changes of a definition need.
 pub(crate) fn known_definition(world: &World, vm: VmId) -> Option<VmDefinition> {
     let (raft, _) = world.raft_of(any_node(world))?;
     raft.read(|state| {

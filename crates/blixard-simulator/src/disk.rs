@@ -188,6 +188,7 @@ impl Disk {
             if power_lost {
                 lost |= found.after_power_loss(now, rng);
             }
+            // The content moves into a new `Arc`. The handles of the dead process keep the old, empty one.
             *content = Arc::new(Mutex::new(found));
         }
         lost

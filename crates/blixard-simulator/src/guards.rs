@@ -59,7 +59,8 @@ pub(crate) fn power_lost(world: &World, number: u64) {
     });
 }
 
-/// Lets the protected guests of a host go on where no node sees them.
+/// Imitates the start of a copy of the host's data directory while the original host runs on, cut off. The protected
+/// guests stay on the original, with its last permit. The node sees all its guests as exited.
 pub(crate) fn leave_original(world: &World, number: u64) {
     world.with_fleet(|fleet| {
         let permit = fleet.host(number).permit.take();
@@ -188,6 +189,7 @@ impl Guard {
         }
     }
 
+    /// Returns true if this is the live guard that the node of a host sees in the folder of a VM.
     pub(crate) fn is_of(&self, host: u64, vm: VmId) -> bool {
         !self.has_ended
             && !self.is_arriving
@@ -195,7 +197,7 @@ impl Guard {
             && (self.guest.host, self.guest.vm) == (host, vm)
     }
 
-    /// Returns true if it holds its guest for a migration, where the node of this host sees it.
+    /// Returns true if this guard holds its guest paused for a migration, and the node of `host` can see the guard.
     pub(crate) fn is_held_on(&self, host: u64) -> bool {
         !self.has_ended
             && self.of_original.is_none()
@@ -212,7 +214,8 @@ impl Guard {
         );
     }
 
-    /// Returns the time of the host's clock, unless the guest has ended.
+    /// Kills the guest if the kernel's timer is due, and notices a guest that has ended otherwise. Returns the time of
+    /// the host's clock, or `None` if the guest has ended.
     fn run_kernel(&mut self, world: &World) -> Option<u64> {
         world.with_host(self.guest.host, |host| {
             let now_ms = host.hardware.boot_ms();

@@ -232,6 +232,7 @@ impl Applier {
                 let Some(known) = self.machine.read(|state| state.nodes.get(node).cloned()) else {
                     return vec![command];
                 };
+                // Skips the check by raising the node's capacity before the placement, and restoring it afterwards.
                 let mut endless = known.capacity;
                 endless.overcommit_vcpus_percent = 10_000;
                 endless.overcommit_memory_percent = 10_000;
@@ -365,7 +366,8 @@ impl Environment for Simulated {
         runtime::sleep(time)
     }
 
-    /// Five members stand for a thousand.
+    /// The product pauses between sends to a learner only in a large cluster. Here five members count as large, so that
+    /// runs cover those pauses.
     fn learner_pause(members: usize) -> Option<Duration> {
         (members >= 5).then_some(Duration::from_secs(1))
     }

@@ -47,6 +47,7 @@ impl NetworkConditions {
     };
 }
 
+/// One direction of a stream.
 #[derive(Default)]
 struct Flow {
     arrived: BytesMut,
@@ -100,7 +101,8 @@ impl Stream {
 pub(crate) struct Network {
     rng: SeededRng,
     network_conditions: Mutex<NetworkConditions>,
-    /// Cut directions, each with the number of its cut.
+    /// Cut directions, each with a serial number from `cut_count`. The number distinguishes a cut that has lasted from
+    /// one that was healed and made again.
     cuts: Mutex<BTreeMap<(u64, u64), u64>>,
     cut_count: Mutex<u64>,
     streams: Mutex<Vec<Stream>>,
@@ -205,6 +207,7 @@ impl Network {
         let back = Shared::default();
         let ends = [Arc::downgrade(from), Arc::downgrade(to)];
         let mut streams = self.streams.lock();
+        // Drops ended streams from time to time, so that the list stays short.
         if streams.len() % 64 == 63 {
             streams.retain(|stream| !stream.is_gone());
         }
@@ -260,6 +263,7 @@ pub(crate) struct Sending {
     network: Arc<Network>,
     flow: Shared,
     packets: mpsc::UnboundedSender<(u64, Bytes)>,
+    /// Virtual time at which the last packet arrives, in nanoseconds. No later packet may arrive before it.
     last_arrival: u64,
 }
 

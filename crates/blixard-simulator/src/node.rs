@@ -23,7 +23,7 @@ use super::world::{Running, SimLink, World, id};
 
 /// Client with the role of an administrator, which sends all requests.
 pub(crate) const USER: EndpointId = EndpointId([0xAD; 32]);
-/// Number of the clients on the network, whose connections are never cut.
+/// First network address of the clients, above the numbers of all hosts. Their connections are never cut.
 pub(crate) const OUTSIDE: u64 = 1000;
 const TOKEN: (TokenId, SecretHash) = (TokenId([1; 8]), SecretHash([1; 32]));
 /// Interval at which a node that knows no leader asks another node for the members.
@@ -239,7 +239,8 @@ async fn propose(raft: &Raft, by: Actor, change: Change) {
     while raft.propose(&command).await.is_err() {}
 }
 
-/// Proposes a change in the name of a node. Returns true if it was applied or rejected.
+/// Proposes a change in the name of a node. Returns true if it was applied or rejected, and false if the proposal got
+/// no such answer.
 pub(crate) async fn propose_once(raft: &Raft, change: Change) -> bool {
     raft.propose(&Command {
         request: None,
@@ -321,6 +322,7 @@ async fn admit(raft: Raft, node: Node) -> Option<Vec<EndpointId>> {
     }
     raft.barrier().await.ok()?;
     let is_new = raft.read(|state| !state.nodes.contains_key(&node.id));
+    // The Raft group still counts a removed node with this id.
     if is_new && raft.view().role(node.id).is_some() {
         return None;
     }

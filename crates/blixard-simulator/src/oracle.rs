@@ -76,6 +76,7 @@ pub(crate) struct Oracle {
     /// effect.
     outside: BTreeMap<EndpointId, (u64, u64)>,
     epochs: BTreeMap<VmId, u64>,
+    /// By node: number of its VMs and the sum of their resources, in the last state that was checked.
     placed: BTreeMap<NodeId, (usize, Resources)>,
     /// Node of each VM in the newest state, without VMs that are being deleted.
     belongs: BTreeMap<VmId, NodeId>,
@@ -331,6 +332,7 @@ impl Oracle {
     pub(crate) fn settled(&mut self, node: u64, state: &State) {
         for register in self.registers() {
             let seen = number_of(state, register);
+            // This check is no read of a client, so the tally is restored after it.
             let reads = self.tally.reads;
             self.read(node, register, self.floor(register), seen);
             self.tally.reads = reads;
@@ -378,7 +380,8 @@ impl Oracle {
     }
 }
 
-/// Returns the number in a register. The name of the client that stands for the register holds it.
+/// Returns the number in a register, or 0 if it was never written. A register is a `Client` record whose name is the
+/// number.
 pub(crate) fn number_of(state: &State, register: EndpointId) -> u64 {
     state
         .clients

@@ -91,7 +91,8 @@ impl Planted {
         Self::CommitBeforeHold,
     ];
 
-    /// Returns true for a bug that only the scenario with protected VMs can find.
+    /// Returns true for a bug that only the scenario with protected VMs can find. These are the variants from `NoTimer`
+    /// on, so the order of the variants matters.
     pub(crate) fn concerns_failover(self) -> bool {
         self >= Self::NoTimer
     }

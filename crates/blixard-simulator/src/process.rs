@@ -249,7 +249,7 @@ impl HostInstant {
         Self(EPOCH_NS + current().map_or(now, |process| process.hardware.shown_ns(now)))
     }
 
-    /// Time since all clocks began to run, and a day before that.
+    /// Returns the reading of the clock, which shows `EPOCH_NS` at the start of a run.
     pub(super) fn since_epoch(self) -> Duration {
         Duration::from_nanos(self.0)
     }

@@ -25,7 +25,7 @@ use super::process::{Hardware, Process, RIGHT_PPM};
 use super::rng::SeededRng;
 
 /// Largest error of a clock's rate, in parts per million. That is far worse than any quartz, as under a bad hypervisor.
-/// Leases have to bear twice as much.
+/// In the scenario with protected VMs, most hosts get twice this error, to test the margins of leases.
 const SKEW_PPM: u64 = 50_000;
 /// Largest error of a wall clock, in milliseconds, as on a host without a time service.
 const WALL_ERROR_MS: u64 = 600_000;
@@ -72,6 +72,7 @@ pub(crate) struct Host {
     pub(crate) hardware: Arc<Hardware>,
     /// Key of the node that is set up there. It changes when the host is set up again.
     pub(crate) key: EndpointId,
+    /// Number of times that the host was set up again. It is a part of `key`.
     pub(crate) setups: u8,
     pub(crate) running: Option<Running>,
     /// True when the cluster has admitted its node, which then rejoins when it starts.

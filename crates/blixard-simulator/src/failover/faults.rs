@@ -100,6 +100,7 @@ async fn pause(world: &World, number: u64, time: Duration) {
     process.resume();
 }
 
+/// Injects a fault that lasts some seconds, so that the host may lose its lease.
 async fn harsh(world: &Arc<World>, number: u64) {
     let kind = world.rng.between(0, 11);
     let time_ms = world.rng.between(2_500, 9_000);
@@ -117,14 +118,17 @@ async fn harsh(world: &Arc<World>, number: u64) {
     }
     let others = world.numbers().into_iter().filter(|other| *other != number);
     match kind {
+        // The host cannot send (0), or cannot receive (1).
         0 => others.for_each(|other| cut(world, number, other)),
         1 => others.for_each(|other| cut(world, other, number)),
         2 => return pause(world, number, time).await,
+        // The whole host is suspended, with its guests and guards.
         3 => {
             set(world, number, |host| host.suspended_until_ms = until_ms);
             return pause(world, number, time).await;
         }
         4 | 5 => node::crash(world, number, kind == 5),
+        // A copy of the data directory starts in place of the host, whose protected guests go on unseen.
         6 => {
             node::crash(world, number, false);
             guards::leave_original(world, number);
@@ -147,8 +151,9 @@ async fn harsh(world: &Arc<World>, number: u64) {
     restart(world, number);
 }
 
-/// Disturbs a leader that appends a fence to its log: the node is back, and the entry is either slow or lost. The caller
-/// is a task of the appending process.
+/// Disturbs a leader at the moment when it appends a fence to its log. The network heals, so that the fenced node can
+/// ask for its lease again. Then either all disks stall, which delays the entry, or the leader is isolated, which may
+/// lose the entry. The caller is a task of the appending process.
 pub(super) fn on_append(world: &Arc<World>, number: u64, command: Command) {
     let Change::Availability(AvailabilityChange::SetHolder {
         holder: None, node, ..

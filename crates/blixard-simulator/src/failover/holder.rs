@@ -63,6 +63,8 @@ impl Host {
             .ok()?
     }
 
+    /// Asks the leader for the lease, and returns the granted length in milliseconds. A planted bug of the leader is
+    /// imitated here, by a changed request or a forged grant.
     async fn request(&self, mut wanted: LeaseRequest) -> Option<u64> {
         match self.world.planted {
             Some(Planted::HolderIgnored) => {
@@ -114,7 +116,7 @@ impl LeaseHost for Host {
             }
             Some(match self.world.planted {
                 Some(Planted::LeaseFromAnswer) => length_ms + self.now_ms() - asked_ms,
-                // The guests execute for as long as the leader waits.
+                // Stretches the lease to the time that the leader waits before a fence, so that no margin is left.
                 Some(Planted::NoClockMargin) => length_ms + length_ms / 4 + 200,
                 _ => length_ms,
             })
@@ -130,12 +132,14 @@ impl LeaseHost for Host {
 /// Gives the guards the requests that the product decides on. Never returns.
 pub(super) async fn instruct_guards(world: Arc<World>, raft: Raft, number: u64) {
     while raft.barrier().await.is_err() {}
+    // Requests that the guards have carried out. `Enforce` is never listed: it is repeated until the state has its
+    // confirmation.
     let mut done = BTreeMap::new();
     loop {
         let requests = raft.read(|state| state.guard_orders(id(number)));
         done.retain(|vm, request| requests.get(vm) == Some(request));
         for (vm, request) in requests {
-            // A request may be outdated when it arrives.
+            // The delay lets a request be outdated when it arrives.
             runtime::sleep(world.rng.millis(0, 20)).await;
             if done.contains_key(&vm) || !guards::give(&world, number, vm, request) {
                 continue;

@@ -32,7 +32,8 @@ const ASK_EVERY: Duration = Duration::from_secs(1);
 /// Longest delay of a slow new node before its commit. The old node cancels the migration after half of it.
 const SLOW_COMMIT_MS_MAX: u64 = 10_000;
 
-/// Migrations would only delay the search for other planted bugs.
+/// Returns true if the run has migrations: without a planted bug, or with a bug of migrations. They would only delay
+/// the search for other planted bugs.
 pub(super) fn are_wanted(world: &World) -> bool {
     let bugs = [Planted::ResumeWithoutCancel, Planted::CommitBeforeHold];
     world.planted.is_none_or(|bug| bugs.contains(&bug))
@@ -71,7 +72,7 @@ pub(super) async fn request(world: Arc<World>, vms: u8) {
     }
 }
 
-/// The guest on the old node, and the steps that it has executed.
+/// Number of the guest on the old node, and the count of steps that this guest has executed.
 type Origin = (usize, u64);
 
 /// Request of the new node of a live migration.
@@ -147,7 +148,8 @@ impl Worker {
         });
     }
 
-    /// Forgets what an earlier process had in memory, and follows the guests that it has left paused.
+    /// Drops the migration state that an earlier process of this node had in memory, and follows the VMs whose guests
+    /// that process has left paused.
     pub(super) fn note_unfinished_migrations(&self) {
         self.world.with_fleet(|fleet| {
             let mut followed = FollowedMigrations::default();
@@ -327,7 +329,7 @@ impl Worker {
             ArrivalStep::HoldGuest => {
                 let origin = ask(Sending::Complete).await?;
                 self.load_guest(vm, origin)?;
-                // Some commits meet the cancellation by the old node.
+                // Delays some commits so long that they race with the old node's cancellation.
                 let delay_ms_max = if rng.percent(30) {
                     SLOW_COMMIT_MS_MAX
                 } else {
@@ -383,7 +385,7 @@ impl Worker {
         });
     }
 
-    /// Gives that copy the last memory of its origin.
+    /// Gives the arriving guest the final memory of the guest on the old node.
     fn load_guest(&self, vm: VmId, origin: Origin) -> io::Result<()> {
         let mut number = None;
         self.for_held_guards(vm, |guard| {

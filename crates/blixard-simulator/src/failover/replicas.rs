@@ -1,5 +1,5 @@
-//! Carries out the product's steps of replicas. The content of a disk is only the mark of its point, which is the true
-//! time at which that was read.
+//! Carries out the product's steps of replicas. A simulated disk has no data: its content is only the mark of its
+//! point. The mark is the true (virtual) time at which the point was read, so later points have higher marks.
 
 use std::io;
 use std::sync::Arc;

@@ -23,7 +23,8 @@ pub(crate) struct Fleet {
 
 #[derive(Default)]
 pub(crate) struct HostState {
-    /// The file in memory. A reboot and a copy of the data directory lose it.
+    /// Content of the permit file, which the host keeps only in memory. A reboot loses it, and a copy of the data
+    /// directory lacks it.
     pub(crate) permit: Option<Permit>,
     /// True times until which the host is suspended, its guards are stopped, and its guests cannot write.
     pub(crate) suspended_until_ms: u64,
@@ -42,7 +43,7 @@ pub(crate) struct HostState {
 /// Guest that a node is sending.
 pub(crate) struct Leaving {
     pub(crate) id: OperationId,
-    /// Time of the host's clock from which it is held.
+    /// Time of the host's clock since which the guest is held paused for the new node.
     pub(crate) held_ms: Option<u64>,
 }
 
@@ -73,6 +74,7 @@ impl Fleet {
     }
 }
 
+/// A guest together with its guard, the process that pauses the guest when its lease ends.
 pub(crate) struct Guard {
     pub(crate) guest: Guest,
     pub(crate) enforcer: Enforcer,
@@ -85,7 +87,8 @@ pub(crate) struct Guard {
     pub(crate) pause_ms: Option<u64>,
     /// True time at which the guard asks to repeat a write, while the hypervisor has paused the guest for a full disk.
     pub(crate) retry_ms: Option<u64>,
-    /// Last permit of a host that is cut off for good, while a copy of its data directory runs in its place.
+    /// Set if the guest runs on the original of a cloned host: the original is cut off for good, and a copy of its data
+    /// directory runs in its place. Holds the original's last permit, which no node renews.
     pub(crate) of_original: Option<Permit>,
     /// Migration for which the guest is held.
     pub(crate) held_for: Option<PointId>,
@@ -102,11 +105,13 @@ pub(crate) struct Copy {
 }
 
 impl Copy {
+    /// Returns true if the replica is older than the last point that it has confirmed.
     pub(crate) fn has_lost_a_point(self) -> bool {
         self.point.map(|point| point.mark) < self.confirmed
     }
 }
 
+/// Returns the true time: the virtual time of the run, without the error of any host's clock.
 pub(crate) fn true_ms() -> u64 {
     virtual_ns() / 1_000_000
 }

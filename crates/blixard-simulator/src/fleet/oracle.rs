@@ -21,9 +21,10 @@ pub(crate) struct Oracle {
     latest: BTreeMap<VmId, usize>,
     /// Steps that each guest has executed.
     steps: BTreeMap<usize, u64>,
-    /// For each guest that has come from another host: its guest there, and the steps of that when it was sent.
+    /// For each guest that has come from another host and not executed yet: the number of the old guest, and the steps
+    /// that the old guest had executed when it was sent.
     origins: BTreeMap<usize, (usize, u64)>,
-    /// Guests that another one has continued.
+    /// Old guests of migrations whose new guest has executed. They must never execute again.
     continued: BTreeSet<usize>,
 }
 
@@ -65,6 +66,7 @@ impl Oracle {
         self.enforced.get(&guest.vm) == Some(&(guest.host, guest.epoch))
     }
 
+    /// Records that a guest executes one step. Returns the violation if it must not execute.
     pub(crate) fn executes(&mut self, guest: Guest, is_gentle: bool) -> Result<(), String> {
         let vm = guest.vm.short();
         let host = guest.host;
@@ -104,6 +106,7 @@ impl Oracle {
         self.origins.insert(number, origin);
     }
 
+    /// Judges the pause of a guest by its guard. Returns the violation if the guest must not be paused.
     pub(crate) fn pauses(&self, guest: Guest, is_gentle: bool) -> Result<(), String> {
         // The old guest of a migration outlives its lease if its node stops before it has ended that guest.
         if self.continued.contains(&guest.number) {
