@@ -34,7 +34,8 @@ use crate::wire::{Request, StampedPoint, Status};
 
 /// Space that snapshots, restores and replicas leave to the guests of this node.
 pub(crate) const RESERVE_BYTES: u64 = 256 << 20;
-/// Space that other work leaves. It needs some only for what a running guest overwrites meanwhile.
+/// Free space that other work, such as a backup or an export, leaves. That work needs local space only for the old
+/// content of blocks that a running guest overwrites meanwhile.
 pub(crate) const SCRATCH_RESERVE_BYTES: u64 = 32 << 20;
 
 /// Runner of the steps of a node.
@@ -100,7 +101,7 @@ pub(crate) struct Context {
     pub(crate) vms: PathBuf,
     pub(crate) files: ReplicaFiles,
     pub(crate) pools: NodePools,
-    /// True while the host shuts down, and guests with HA or their replicas are not done.
+    /// True while the host shuts down and is still handing its VMs with HA over to other nodes.
     pub(crate) is_handing_over: AtomicBool,
 }
 
@@ -217,7 +218,8 @@ impl Context {
 
         let base = match runtime.block_on(self.agent.base_on(vm, image)) {
             Ok(base) => base,
-            // No node fetches an earlier image for a replica.
+            // The copy is based on an image that the VM no longer uses. No node fetches such an image for a replica, so
+            // a retry would not help.
             Err(_) if image != present_image => return Ok(None),
             Err(reason) => return Err(io::Error::other(reason)),
         };
@@ -242,8 +244,8 @@ impl Context {
         self.snapshots_in(&self.files.folder(Place::Replicas, group))
     }
 
-    /// Returns a store in this node's trash that has a snapshot of one of its VMs. A restore on the node of a replica
-    /// moves that replica there, with snapshots that the VM may have nowhere else. It blocks.
+    /// Returns a store in this node's trash that has a snapshot of one of this node's VMs. When a VM is restored on the
+    /// node of its replica, the replica goes to the trash, possibly with the only copy of a snapshot. It blocks.
     pub(crate) fn trashed_snapshot(&self, vm: VmId, id: PointId) -> io::Result<Option<VmStore>> {
         let disk = DiskId::of_vm(vm);
         if self.raft.read(|state| state.node_of_disk(disk)) != Some(self.me) {
@@ -263,7 +265,7 @@ impl Context {
     pub(crate) fn snapshots_to_write(&self, folder: &Path, disk: DiskId) -> io::Result<VmStore> {
         let path = folder.join(SNAPSHOTS_FOLDER);
         if !self.pools.exists(&path)? && folder.exists() {
-            // The link of a lost store is in the way.
+            // If the store was lost from its pool, its dangling symlink is still at this path.
             self.pools.files.release(&path)?;
             let pool = self.pools.folder_for_copy(disk);
             self.pools.files.create(&path, &pool, |real| {

@@ -145,7 +145,7 @@ impl Storage {
         self.points.begin_due_job(has_copy).await
     }
 
-    /// Gives an own disk the stamp for its present use, and tells the cluster.
+    /// Gives a disk of this node (not a replica) the stamp for its present use, and reports the stamp to the cluster.
     pub async fn update_stamp(&self, disk: DiskId) -> io::Result<Repeat> {
         stamps::update(&self.context, disk).await
     }

@@ -36,7 +36,7 @@ impl Queries {
         Self { context, receivers }
     }
 
-    /// Asks a node what it knows of the replicas of a group. Returns none if it does not answer in time.
+    /// Asks a node what it knows of the replicas of a group. Returns `None` if the node does not answer in time.
     pub async fn status_at(&self, node: NodeId, group: DiskId, limit: Duration) -> Option<Status> {
         if node == self.context.me {
             return Some(self.receivers.status(group).await);
@@ -115,8 +115,8 @@ impl Queries {
         context.blocking(|context| context.trash.entries()).await
     }
 
-    /// Lists the disks of which a node has an intact copy. The answer does not depend on the node's state, because a
-    /// folder that the state has forgotten reaches the trash only later, and not at all on a full disk.
+    /// Lists the disks of which a node has an intact copy. The node answers from its folders, not from the replicated
+    /// state: a folder that the state no longer lists reaches the trash only later, and not at all on a full disk.
     pub async fn copies_at(&self, node: NodeId) -> io::Result<BTreeSet<DiskId>> {
         let context = &self.context;
         if node != context.me {
@@ -144,7 +144,7 @@ impl Queries {
         tokio::time::timeout(LIST_TIMEOUT, found).await?
     }
 
-    /// Returns the disks of an entry, which its node then keeps for their restore.
+    /// Returns the disks of an entry in a node's trash. The node then keeps those disks for their restore.
     pub async fn choose_at(&self, node: NodeId, entry: EntryId) -> io::Result<Vec<Item>> {
         let context = &self.context;
         if node != context.me {
@@ -171,8 +171,8 @@ impl Queries {
     }
 }
 
-/// Returns false only for a replica that is known to be incomplete. Its pool may be unavailable, or may have returned
-/// from before its first stamp.
+/// Returns false only for a replica that is known to be incomplete. A replica counts as possibly intact if it cannot be
+/// read, as when its pool is unavailable. So does one whose pool has returned with content from before its first stamp.
 fn may_be_intact(context: &Context, disk: DiskId) -> bool {
     match (context.files.copy_of(disk), context.files.stamps(disk)) {
         (Ok(None), Ok(found)) => found.has_lost_its_stamp(),
@@ -181,7 +181,7 @@ fn may_be_intact(context: &Context, disk: DiskId) -> bool {
 }
 
 fn own_copies(context: &Context) -> io::Result<BTreeSet<DiskId>> {
-    // A folder that moves meanwhile must not be missed, so the places are read in the order in which it moves.
+    // A folder may move to the trash meanwhile. The trash is read last, so that such a folder is not missed.
     let mut disks = context.trash.originals()?;
     for (place, disk) in context.files.stored_disks() {
         if place == Place::Replicas && may_be_intact(context, disk) {

@@ -78,7 +78,7 @@ impl<Key: PartialEq> ChunkCache<Key> {
                 read()
             });
             let read = read.await.flatten();
-            // No reader may be left.
+            // The send fails if no reader is left, which is harmless.
             let _ = send.send(read.map(Arc::new).map_err(|error| error.to_string()));
         });
         Fetch {

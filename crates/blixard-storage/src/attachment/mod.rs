@@ -43,10 +43,10 @@ const OPEN_WAIT: Duration = Duration::from_secs(1);
 /// State of one attachment on this node.
 struct Served {
     attachment: Attachment,
-    /// The thread that opens its point, between two attempts.
+    /// Task that is still opening the point. It is kept here from one attempt to the next.
     opening: Option<JoinHandle<io::Result<Source>>>,
     server: Option<Arc<PointServer>>,
-    /// The start of the guest that has got its disks.
+    /// Start of the guest into which the attachment's disks are plugged, or `None` while they are not plugged.
     plugged_into: Option<GuestStart>,
     /// Error of the last attempt to attach or detach it.
     failure: Option<String>,
@@ -75,7 +75,8 @@ impl Attachments {
         self.guests.lock()
     }
 
-    /// Finds the guests that an earlier process has served. Their attachments may have ended meanwhile.
+    /// Lists the VMs for which an earlier process of this node has left a folder of sockets. Their attachments may have
+    /// ended meanwhile, and their guests then still have disks to unplug.
     pub(crate) fn note_earlier(&self) {
         let Ok(folders) = std::fs::read_dir(&self.root) else {
             return;
@@ -113,7 +114,8 @@ impl Attachments {
             views.extend(wanted.points.iter().map(|point| self.view_of(point)));
         }
 
-        // The lock of the guests is taken while the state is read, so it must not be held before that.
+        // `Storage::tasks` locks `guests` while it reads the state. Reading the state with `guests` locked could
+        // deadlock, so the views of these attachments are built after the loop.
         let mut detaching = Vec::new();
         for served in self.guests().get(&vm).into_iter().flatten() {
             let Some(view) = views
@@ -160,7 +162,8 @@ impl Attachments {
             return Ok(Repeat::Later);
         };
 
-        // A guest that has the disks from an earlier process may wait for a read, which a detachment would wait for too.
+        // Servers start before any disk is detached. A guest that got its disks from an earlier process of this node
+        // may be waiting for a read, and a detachment would wait for that read too.
         let mut results = Vec::new();
         let mut wait = CHECK_EVERY;
         for attachment in &wanted.points {
@@ -209,7 +212,7 @@ impl Attachments {
         self.root.join(vm.to_string())
     }
 
-    /// Returns the server of an attachment, or none while its point is being opened.
+    /// Returns the server of an attachment, or `None` while its point is being opened.
     async fn server_of(
         &self,
         vm: VmId,
@@ -230,7 +233,7 @@ impl Attachments {
         };
         let source = opened??;
 
-        // Only the node's user can enter the root. QEMU gets a descriptor of its own folder.
+        // Only the node's user can enter the root. QEMU reaches the folder of its VM through a file descriptor.
         let folder = self.folder_of(vm);
         create_folder(&self.root, 0o700)?;
         create_folder(&folder, 0o711)?;

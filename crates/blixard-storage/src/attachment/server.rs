@@ -19,8 +19,8 @@ use parking_lot::Mutex;
 use super::cache::ChunkCache;
 use super::source::Source;
 
-/// Time for which a read waits. A pause or a point of the guest waits for its reads, so this is short. The fetch goes
-/// on, and the guest repeats a failed read some times.
+/// Time limit of a guest's read. It is short, because pausing the guest or taking a point of its disks waits for all
+/// pending reads. After a timeout the fetch goes on, and the guest retries the read a few times.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// File that one socket serves.
@@ -33,7 +33,7 @@ enum Export {
 struct Reader {
     id: PointId,
     source: Source,
-    /// Clusters, by the number of their export and their number in it.
+    /// Clusters of the served files (a MiB each), by the index in `exports` and the number of the cluster in that file.
     cache: ChunkCache<(usize, u64)>,
     exports: Vec<Export>,
     /// Error of the last read, if that read has failed.
@@ -115,7 +115,7 @@ impl PointServer {
 impl Drop for PointServer {
     fn drop(&mut self) {
         for (path, _) in &self.sockets {
-            // A socket that remains goes with its folder.
+            // A socket that cannot be removed now is removed later, with its folder.
             let _ = std::fs::remove_file(path);
         }
     }

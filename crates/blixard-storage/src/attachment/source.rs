@@ -147,7 +147,8 @@ impl Source {
         }
     }
 
-    /// Checks that the image makes QEMU open no file of this host. The image of a backup has passed no import here.
+    /// Checks that a qcow2 image names no other file, which QEMU would open on this host. The image in a backup has not
+    /// passed the checks of an import here.
     fn check_base(&self) -> io::Result<()> {
         if !matches!(self.base, Some((_, DiskFormat::Qcow2))) {
             return Ok(());
@@ -244,7 +245,7 @@ async fn read_for(
 ) -> io::Result<Vec<u8>> {
     let raft = &context.raft;
     if !raft.read(|state| is_attached_on(state, vm, point, node)) {
-        // The other node may have applied the attachment first.
+        // This node's state may lag behind that of the asking node, so it catches up before it refuses.
         raft.barrier().await.map_err(io::Error::other)?;
     }
     if !raft.read(|state| is_attached_on(state, vm, point, node)) {

@@ -79,6 +79,7 @@ pub(super) async fn arrive(
         if step == ArrivalStep::CleanUp {
             return;
         }
+        // Dropping the `IncomingGuest` ends the memory stream from the old node.
         if !arrival.needs_old_node() {
             shared.guest = None;
         }
@@ -91,7 +92,8 @@ pub(super) async fn arrive(
                 continue;
             }
         };
-        // An earlier failure cancels the migration, and is then its result.
+        // Only failures after the old node's part are shown as warnings, because those steps are retried. A failure
+        // before that cancels the migration, and is shown as its result.
         if let Err(error) = &result
             && !is_proposal
             && !arrival.needs_old_node()
@@ -199,7 +201,8 @@ impl NewNode<'_> {
             });
     }
 
-    /// Tells the old node that the replica is alive. Returns when that node has been silent for too long.
+    /// Probes the old node, and returns when it has been silent for too long. While the replica here is not yet listed
+    /// as whole, also sends the replica's heartbeats.
     async fn await_silence(self) {
         let request = Request::Arrival { vm: self.vm };
         let mut heard_at = Instant::now();
@@ -255,12 +258,15 @@ impl NewNode<'_> {
                 && let Some(source) = self.copier.source_of(DiskId::of_vm(self.vm))
             {
                 point_at = Instant::now();
-                // The last point has all changes, or fails too.
+                // This copy only shortens the pause, so an error is ignored. `CopyLastWrites` later copies all
+                // remaining changes, or fails the migration.
                 let _ = self.copier.copy_once(&source).await;
             }
         }
     }
 
+    /// Turns the folder in which a guest without a disk of its own has arrived into the folder of its VM. Does nothing
+    /// if that is done already.
     async fn promote_folder(self) -> io::Result<()> {
         let context = self.context;
         let disk = DiskId::of_vm(self.vm);

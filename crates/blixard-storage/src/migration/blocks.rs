@@ -4,7 +4,8 @@ use std::io::{self, Read, Write};
 
 use crate::wire;
 
-/// Most bytes of the stream in one block. A block has only what the hypervisor has written so far, so none waits.
+/// Most bytes of the stream in one block. A block takes what the hypervisor has written so far, so no data waits for a
+/// block to fill.
 const BLOCK_BYTES: usize = 256 << 10;
 /// Level of zstd. A low one keeps up with a fast link.
 const LEVEL: i32 = 1;
@@ -19,8 +20,9 @@ pub(super) fn pack(mut stream: impl Read, mut blocks: impl Write) -> io::Result<
     blocks.flush()
 }
 
-/// Copies blocks until they end or are damaged, which the hypervisor notices itself. Fails if the hypervisor has
-/// stopped reading.
+/// Decompresses blocks into the hypervisor until they end or one is damaged. Both count as success, because the
+/// hypervisor itself notices an incomplete stream. Fails only if the hypervisor has stopped reading, or zstd cannot
+/// start.
 pub(super) fn unpack(mut blocks: impl Read, mut hypervisor: impl Write) -> io::Result<()> {
     let mut buffer = vec![0; BLOCK_BYTES];
     let mut decompressor = zstd::bulk::Decompressor::new()?;

@@ -16,8 +16,10 @@ const MIB: f64 = 1024.0 * 1024.0;
 pub(super) struct Convergence {
     begun: Instant,
     last: Departure,
-    /// Least memory that a pass had left when it was first seen, and the last time at which that fell or the throttle rose.
+    /// Least remaining memory at any improvement. An improvement is a new pass that begins with a tenth less than this,
+    /// or a rise of the guest's throttle.
     least_bytes: u64,
+    /// Time of the last improvement.
     improved_at: Instant,
 }
 
@@ -44,6 +46,7 @@ impl Convergence {
             link_bytes_per_s / MIB
         );
 
+        // The first pass copies all memory, so only later passes count.
         let is_new_pass = seen.pass > last.pass.max(1);
         let has_shrunk = is_new_pass && seen.remaining_bytes < self.least_bytes / 10 * 9;
         let is_throttled_more = seen.throttle_percent > last.throttle_percent;

@@ -22,7 +22,7 @@ use crate::context::Context;
 use crate::wire::flow::AnswerStreams;
 use crate::wire::{Asker, Request};
 
-/// Time for which this node may lag behind the node that asks.
+/// Longest wait for this node's state to show the migration that the new node asks about.
 const LAG_MAX: Duration = Duration::from_secs(10);
 /// Interval at which the new node is asked whether it is alive, and the time limit of its answer.
 const ASK_EVERY: Duration = Duration::from_secs(1);
@@ -81,7 +81,8 @@ impl Departures {
         self.leaving.lock()
     }
 
-    /// Ends the stream of a VM, unless its migration goes on. Returns the id of that migration.
+    /// Ends the memory stream of a VM, unless its migration goes on. Returns the id of the migration whose stream stays
+    /// open, if any.
     pub(super) fn close_ended_stream(&self, vm: VmId) -> Option<OperationId> {
         let Context { raft, me, .. } = &*self.context;
         let id = self.leaving().get(&vm)?.id;
@@ -206,7 +207,8 @@ impl Departures {
         let context = &self.context;
         let _locks = context.lock(&[DiskId::of_vm(vm)]).await;
         self.check_migration(vm, id, asking).await?;
-        // The migration may end before the runner has seen it, and the guest would then stay paused.
+        // Makes sure that a clean-up follows. Otherwise a migration that ends before the runner has seen it would leave
+        // the guest paused.
         self.followed.lock().note(vm);
         context.runner.wake();
 
@@ -244,7 +246,8 @@ impl Departures {
             .await
     }
 
-    /// Sends the rest of a paused guest. Returns the time for which it has been paused, and the time that this has taken.
+    /// Sends the rest of a paused guest. Returns the time for which the guest has been paused, and the duration of this
+    /// call. The new node estimates the start of the pause from both.
     pub(crate) async fn complete(
         &self,
         vm: VmId,

@@ -122,7 +122,8 @@ impl IncomingGuest {
                 result = &mut work => return result,
             };
             self.feeding = None;
-            // A hypervisor may also close the stream as soon as it has all devices.
+            // A hypervisor stops reading when it rejects the guest, but also when it has loaded the state of all
+            // devices. `await_loaded` fails only in the first case.
             if has_stopped_reading {
                 self.await_loaded().await?;
             }
@@ -130,7 +131,8 @@ impl IncomingGuest {
         work.await
     }
 
-    /// Has the old node send the rest of its guest, and hold it. Returns the time at which the guest was paused.
+    /// Asks the old node to send the rest of the guest and to keep its own guest paused. Returns the estimated time at
+    /// which the guest was paused.
     pub(super) async fn complete(&mut self) -> io::Result<Instant> {
         let context = self.context.clone();
         let request = Request::Complete {

@@ -117,7 +117,8 @@ impl Migrations {
     /// needs.
     async fn clean_up(&self, vm: VmId) -> io::Result<()> {
         let context = &self.context;
-        // A request that holds the lock may be waiting for the stream, so that is closed first.
+        // A request of the new node may hold the lock while it waits for the memory stream, so the stream is closed
+        // first. The second call covers a stream that was opened during the wait for the lock.
         self.departures.close_ended_stream(vm);
         let _locks = context.lock(&[DiskId::of_vm(vm)]).await;
         let sending = self.departures.close_ended_stream(vm);

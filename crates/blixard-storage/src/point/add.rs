@@ -13,8 +13,9 @@ use super::work::{Work, deleted};
 use crate::context::{Context, RESERVE_BYTES};
 
 impl PointWorker {
-    /// Lets `copy` write a snapshot, unless the VM has it. The store then has all chunks of the VM's present disks, so
-    /// that `copy` has to fetch only the others.
+    /// Calls `copy` to write a snapshot into the VM's store, unless the store has that snapshot. A temporary snapshot
+    /// first puts all chunks of the VM's present disks into the store, so that `copy` has to fetch only the chunks that
+    /// differ.
     pub(crate) async fn add_snapshot(
         &self,
         vm: VmId,
@@ -41,7 +42,8 @@ impl PointWorker {
             // The closure owns the whole turn, so that the disk stays locked until the work ends.
             let turn = turn;
             let store = context.own_snapshots_to_write(vm)?;
-            // All attempts use one id, so that each finds what an earlier one has left.
+            // The id of the temporary snapshot is derived from `id`, so that each attempt finds what an earlier attempt
+            // has left.
             let temporary = PointId(id.0.map(|byte| !byte));
             let work = Work {
                 context: &context,

@@ -110,7 +110,8 @@ impl PointWorker {
         let _cancel_on_drop = cancel.clone().drop_guard();
         self.show_delay(vm, job, "other jobs of the node come first");
         let turn = self.turn(vms, Needs::of(&job.task), cancel).await;
-        // An older state may have a restore that has ended, and would repeat it.
+        // This node's state may lag, and still list a restore that has ended. Without catching up, the node would
+        // restore the disks a second time.
         self.context.runner.catch_up().await;
         if self.next_job(vm, job.id.into()).is_none() {
             return Outcome::Superseded;
@@ -140,7 +141,9 @@ impl PointWorker {
         }
     }
 
-    /// Describes VMs once their images are complete. Leaves out a VM that was deleted. Fails if the wait has no end.
+    /// Waits until the images and volumes that a job needs are on this node, and returns a `Launch` that describes the
+    /// disks of each VM. Leaves out a VM that was deleted. Fails if a restore waits for an image or volume that cannot
+    /// arrive.
     async fn wait_for_disks(
         &self,
         vm: VmId,

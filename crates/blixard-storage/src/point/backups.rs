@@ -11,7 +11,8 @@ use blixard_runtime::tasks;
 
 use super::work::Work;
 
-/// Peer for which the transfers with targets wait. No node has this key, so only the limits of the whole node apply.
+/// Placeholder peer under which transfers with backup targets are rate limited. No node has this key, so only the
+/// limits of the whole node apply.
 const TARGETS: EndpointId = EndpointId([0; 32]);
 
 /// Returns the pace of long work on a target, within the node's limits for transfers.
@@ -36,7 +37,8 @@ impl Work<'_> {
     ) -> io::Result<JobResult> {
         let mut pruning = Pruning::default();
         if let Err(error) = self.prune(store, target, &point, &mut pruning.deleted) {
-            // An interruption is no failure of the retention. The next attempt finds the backup, and prunes again.
+            // Returns an error if the job was interrupted, which must not be recorded as a failure of the retention.
+            // The next attempt finds the backup, and prunes again.
             self.progress.advance(0)?;
             tracing::warn!(vm = %self.vm, %target, %error, "cannot delete expired backups");
             pruning.failure = Some(reason_of(&error));
@@ -78,6 +80,7 @@ impl Work<'_> {
             tracing::info!(vm = %self.vm, %target, backup = %point.id, "deleted an expired backup");
             *deleted += 1;
         }
+        // After a failed retention, the chunks of backups that it deleted may still have to be freed.
         if expired.is_empty() && !has_failed {
             return Ok(());
         }

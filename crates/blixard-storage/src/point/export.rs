@@ -18,7 +18,7 @@ use crate::failure::driver_error;
 
 /// Frames that wait for a slow client.
 const FRAMES_WAITING_MAX: usize = 4;
-/// Time for which a client may read nothing. Its point takes more space with each write of the guest.
+/// Time for which a client may read nothing. While the export lasts, each write of the guest takes more scratch space.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval at which an export that waits for its client checks whether it has to end.
 const CHECK_EVERY: Duration = Duration::from_millis(100);

@@ -10,7 +10,8 @@ use blixard_repository::{Repository, Subject};
 use super::work::{deleted, store_of_backup};
 use crate::context::Context;
 
-/// Returns the image of a job, after the cluster has recorded it. This node then fetches that image.
+/// Returns the image below the disk that a job reads or writes. If a restore needs another image than the state has for
+/// it, this first reports that image to the cluster, which makes this node fetch it.
 pub(super) async fn choose(context: &Arc<Context>, vm: VmId, job: &Job) -> io::Result<ImageId> {
     let raft = &context.raft;
     let record = raft.read(|state| state.vms.get(&vm).cloned());
@@ -70,7 +71,7 @@ fn image_of_source(
     })
 }
 
-/// Returns an image with the content that a point needs. Of several, that is the `preferred` one.
+/// Returns an image with the content that a point needs: `preferred` if it has that content, otherwise any such image.
 fn image_with_content(state: &State, subject: &Subject, preferred: ImageId) -> Option<ImageId> {
     match state.images.get(&preferred) {
         Some(image) if subject.has_image(&image.manifest) => Some(preferred),

@@ -116,7 +116,8 @@ impl PointWorker {
         let due = raft.read(|state| {
             let now = clock::now();
             for vm in state.vms_on(*me).filter(|vm| !vm.desired.deleting) {
-                // The snapshot comes first, because it waits for a backup that has begun.
+                // A due snapshot is added before a due backup. In the other order, the snapshot would have to wait for
+                // the backup.
                 let snapshot =
                     state.plan_snapshot(vm, job_id, now, &|node, id| has_copy(vm.id, node, id));
                 if let Some(job) = snapshot {
@@ -133,7 +134,7 @@ impl PointWorker {
         };
         match runner.propose(Change::AddJob { id, job }).await {
             Some(Ok(_)) => Ok(Repeat::After(NEXT_JOB_AFTER)),
-            // The job is still due then.
+            // The job was not added, so it is still due at the next tick.
             _ => Ok(Repeat::After(SCHEDULE_TICK)),
         }
     }

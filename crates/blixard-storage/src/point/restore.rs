@@ -1,5 +1,5 @@
-//! Replaces the disks of a VM by a point, by a copy of another VM or by its bare image, and begins their new branch. It
-//! blocks.
+//! Replaces the disks of a VM by a point, by a copy of another VM or by its bare image. The stamps of the new disks
+//! begin a new branch of each disk's history. All calls block.
 //!
 //! The driver moves the earlier stamps away with their disks. So after a crash before the new stamps, the disks count as
 //! unknown until the job has been repeated.
@@ -34,7 +34,8 @@ impl Work<'_> {
         let origins: &[PointStamp] = if is_own { &manifest.point.stamps } else { &[] };
         self.replace_disks(job, origins, &mut pieces)?;
 
-        // Another VM is a new instance for cloud-init, which installs that VM's own authority.
+        // Only a VM's own point brings its login authority back. With the point of another VM, cloud-init sees a new
+        // instance, and installs the authority of the restored VM.
         let mut login = None;
         if is_own && let Some(of_point) = manifest.vm.login {
             let raft = &self.context.raft;
@@ -86,7 +87,8 @@ impl Work<'_> {
                     send.send(Ok(Some(piece)))
                         .map_err(|_| io::Error::other("the clone has failed"))
                 });
-                // The restore replaces the disk at the end of the pieces, so only a valid point may have an end.
+                // `Ok(None)` marks the end of the pieces, at which the restore replaces the disk. So it is sent only
+                // after a successful read, and a channel that closes without it counts as an error.
                 let _ = send.send(read.map(|_| None).map_err(driver_error));
             });
             // This thread owns the receiver, so a restore that fails also ends the reader.
@@ -109,7 +111,8 @@ impl Work<'_> {
         let context = self.context;
         let launch = self.launch_of(self.vm)?;
         let disks = disks_of(launch)?;
-        // After a cancellation, no start may come between the new disks and their stamps.
+        // The VM may start as soon as the job is cancelled. The lock keeps that start from coming between the new disks
+        // and their stamps.
         let ids = Vec::from_iter(disks.iter().map(|(id, _)| *id));
         let _lock = context.stamps.lock(&ids);
         let replaced = Vec::from_iter(ids.iter().map(|disk| self.replaced_content(*disk)));
@@ -141,7 +144,8 @@ impl Work<'_> {
         Ok(())
     }
 
-    /// Returns the content that a disk has now. A disk that is missing or cannot be read is lost, and not replaced.
+    /// Returns the stamp of the content that the restore replaces. Returns `None` for a disk that is missing or cannot
+    /// be read: its content counts as lost, not as replaced.
     fn replaced_content(&self, disk: DiskId) -> Option<Stamp> {
         let context = self.context;
         let file = context.stamps.folder_of(disk).join(DISK_FILE);

@@ -1,6 +1,8 @@
-//! Turns for the work on the disks of VMs. The work runs on a thread that checks after each chunk whether to go on.
+//! Turns for the work on the disks of VMs. A turn is one of the node's slots for jobs, together with the locks of the
+//! VMs. The work runs on a thread that checks after each chunk whether to go on.
 //!
-//! A turn is interrupted when the guest has to start, and that of a backup also when a user wants the disk.
+//! A turn is interrupted when the agent has to start, kill or remove the VM. The turn of background work, such as a
+//! backup, is also interrupted when other work waits for the VM's disks.
 
 use std::io;
 use std::sync::Arc;
@@ -66,7 +68,8 @@ pub(super) struct Turn {
 }
 
 impl PointWorker {
-    /// Waits for a turn. Its progress ends the work after `cancel`.
+    /// Waits for a turn. The turn's `progress` fails, and so ends the work, once `cancel` is cancelled, other work
+    /// needs the disks, or space gets short.
     pub(super) async fn turn(
         &self,
         vms: Vec<VmId>,

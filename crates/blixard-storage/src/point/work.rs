@@ -36,7 +36,8 @@ pub(crate) fn replica_receiver(node: NodeId) -> String {
     format!("replica{node}")
 }
 
-/// Returns the names of all receivers of a group's points.
+/// Returns all names under which the hypervisor records the changes of a group's disks: one for each replica, one for
+/// backups and one for snapshots.
 pub(crate) fn receivers_of(state: &State, group: DiskId) -> Vec<String> {
     let mut receivers = Vec::new();
     if let Some(group) = state.disk_group(group) {
@@ -81,7 +82,7 @@ impl Work<'_> {
                     Err(full) => Err(io::Error::new(io::ErrorKind::InvalidInput, full)),
                 };
                 if made.is_err() {
-                    // The next deletion of a snapshot frees what remains.
+                    // Removes the partial snapshot. If that fails, the next deletion of a snapshot frees what remains.
                     let _ = store
                         .delete(&[job.id])
                         .and_then(|()| store.free_space(&Progress::new(|| Ok(()))));
@@ -110,7 +111,8 @@ impl Work<'_> {
                 self.restore(job.id, &self.context.snapshots_of(*of)?, *point)
             }
             JobKind::Restore(RestoreSource::Backup(target, point)) => {
-                // The request has just read this backup, so a target that fails now will return.
+                // The backup was read when the restore was requested, so a failure of the target is likely to be
+                // temporary. Unlike `backups_on`, this therefore waits through an outage from the first request on.
                 let repository = Repository::open_paced(&self.target(target)?, self.pacing())?;
                 self.restore(job.id, &store_of_backup(&repository, *point)?, *point)
             }
@@ -163,7 +165,7 @@ impl Work<'_> {
         })
     }
 
-    /// Makes the point of a job, or a temporary snapshot.
+    /// Makes the point of a job, or a temporary snapshot if `kind` is `None`.
     pub(super) fn make_point(
         &self,
         store: &VmStore,
@@ -204,6 +206,7 @@ impl Work<'_> {
             let mut pending = self.context.stamps.begin_point(&ids, &[])?;
             let mut instant = None;
             let read = self.read_disks(launch, &tracking, &mut |piece| {
+                // The first piece shows that the driver has fixed the point. Only the first `fix` has an effect.
                 pending.fix()?;
                 instant.get_or_insert_with(clock::now);
                 sink(piece)
@@ -214,7 +217,8 @@ impl Work<'_> {
                 _ => Consistency::Crash,
             };
 
-            // A rotation changes the state before it removes an authority from the guest.
+            // The manifest must name the login authorities that the guest trusted at the point. A rotation changes the
+            // state before it removes an authority from the guest, so comparing the states detects it.
             if self.subject()?.login.map(|login| login.trusted)
                 != subject.login.map(|login| login.trusted)
             {

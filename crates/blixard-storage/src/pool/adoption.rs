@@ -1,7 +1,8 @@
 //! Recognises the disks that earlier pools have left at the path of a new one. All calls block.
 //!
-//! A folder into which this node has links is its own pool at another mount point. The disks of any other folder move
-//! into the new pool by a rename, and become entries of the trash that never expire. A recovery offers them from there.
+//! If this node has symlinks into such a folder, the folder is the node's own pool at another mount point. The disks of
+//! any other folder move into the new pool by a rename, and become entries of the trash that never expire. A recovery
+//! offers them from there.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -75,8 +76,9 @@ fn link(target: PathBuf, link: PathBuf) -> io::Result<()> {
 }
 
 impl PoolWorker {
-    /// Returns the id of a pool at a path in which this node has files, and lets their links lead there. `present` is the
-    /// id that the pool has in the cluster, if it has one.
+    /// Looks under `path` for the folder of one of this node's pools, redirects the node's symlinks to that folder, and
+    /// returns the pool's id. `present` is the id that the pool has in the cluster. With `None`, a pool matches if the
+    /// cluster does not list it and this node has symlinks into it.
     pub fn reattach(&self, path: &Path, present: Option<PoolId>) -> io::Result<Option<PoolId>> {
         let context = &self.context;
         for (id, folder) in pools_at(path)? {
@@ -119,7 +121,8 @@ impl PoolWorker {
                             result.foreign.push(name);
                             continue;
                         }
-                        // A volume that a restore has replaced names the same group as its successor.
+                        // A volume that a restore has replaced names the same group as its successor. The newest comes
+                        // first and stays in the group. An older one gets a group of its own.
                         if !groups.insert((disk.description.group.clone(), disk.description.disk)) {
                             disk.description.group.clone_from(&disk.name);
                         }
@@ -132,7 +135,8 @@ impl PoolWorker {
         Ok(result)
     }
 
-    /// Gives a disk an entry of the trash, and then moves it into the pool. So a link exists before its file.
+    /// Creates the disk's entry in the trash, with symlinks into the new pool, and then moves the disk there. In this
+    /// order, a crash leaves no file in the pool without a symlink to it.
     fn take_disk(&self, from: &Path, to: &Path, disk: FoundDisk) -> io::Result<()> {
         let FoundDisk {
             name,

@@ -5,7 +5,8 @@
 //! PATH/blixard-POOL/ID-RANDOM/uefi-vars.fd   copies of the VM's firmware files
 //! ```
 //!
-//! The node itself never reads these files. They are for the day on which its data directory is gone.
+//! The node does not need these files in normal operation. `adoption.rs` reads them to recover the disks after the data
+//! directory was lost.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -30,7 +31,7 @@ pub(super) struct Description {
     pub(super) owner: DiskOwner,
     /// Name of the folder in the same pool that has the VM's snapshots.
     pub(super) snapshots: Option<String>,
-    /// Name of the folder with the first disk of its group. Disks with the same are restored together.
+    /// Name of the folder with the first disk of its group. Disks with the same `group` are restored together.
     pub(super) group: String,
 }
 
@@ -82,13 +83,14 @@ pub(super) fn update(context: &Context, disk: DiskId, kind: CopyKind) -> io::Res
     let Some((cluster, mut owner, first)) = known else {
         return Ok(());
     };
-    // A replica counts only from its first stamp on. Until then, it may be a part of a first copy.
+    // A replica gets a description only once it has a stamp. Until then, its first copy may be incomplete.
     if blixard_hypervisor::stamp_file::read_note(&parts.folder)?.is_none() {
         return Ok(());
     }
 
     if let DiskOwner::Vm(vm) = &mut owner {
-        // The pool must not have the secret from which the keys of other VMs follow.
+        // The pool gets the login in the form that a point has. It must not get the secret from which the keys of other
+        // VMs are derived.
         let login = vm.login;
         vm.login = login.map(|login| login_authority::in_form_of_point(login, disk.owning_vm()));
         for file in FirmwareFile::ALL {
@@ -98,6 +100,7 @@ pub(super) fn update(context: &Context, disk: DiskId, kind: CopyKind) -> io::Res
         }
     }
 
+    // The group of a volume that a VM uses begins with that VM's own disk.
     let kind_of_first = match kind {
         CopyKind::Volume if first != disk => CopyKind::Vm,
         other => other,

@@ -14,7 +14,8 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 /// Time after which a pool that does not answer counts as failed. A busy hard disk takes many seconds for a flush.
 const HANG_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time for which a round waits for a new call.
+/// Time for which a round of `watch.rs` waits for a call that it has just started. A later round collects a slower
+/// result.
 const ANSWER_WAIT: Duration = Duration::from_millis(200);
 
 /// Interval between two test writes to a pool with disks.
@@ -30,7 +31,8 @@ impl<T> Default for Call<T> {
 }
 
 impl<T: Send + 'static> Call<T> {
-    /// Starts work, unless earlier work still runs. Returns the result of either, if it has ended.
+    /// Starts `work` on a thread, and waits briefly for its result. If an earlier call is outstanding, drops `work` and
+    /// returns the result of that call instead. Returns `None` if there is no result yet.
     pub(super) async fn run(&mut self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         if let Some((_, running)) = &mut self.0 {
             let result = running.try_recv();

@@ -34,7 +34,7 @@ fn interrupted(reason: &str) -> io::Error {
     io::Error::new(io::ErrorKind::Interrupted, reason)
 }
 
-/// Returns true if a part exists, and is not in a pool yet.
+/// Returns true if a part of a copy (its disk file or its snapshots) exists, and is not in the pool `to` yet.
 fn has_to_move(part: &Path, to: &PoolFolder) -> io::Result<bool> {
     let present = pool_of(part).map_or(PoolFolder::Root, PoolFolder::At);
     Ok(has_entry(part)? && present != *to)
@@ -198,6 +198,7 @@ impl PoolWorker {
         }
 
         if has_to_move(&parts.snapshots, &to)? {
+            // The pool has lost the snapshots, so only their symlink is left to remove.
             if !pools.exists(&parts.snapshots)? {
                 return pools.files.release(&parts.snapshots);
             }

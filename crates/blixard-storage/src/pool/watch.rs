@@ -1,4 +1,5 @@
-//! Reports the condition of this node's pools and the pool of each copy, and has the pools delete what was released.
+//! Reports the condition of this node's pools and the pool of each copy of a disk. Also frees released files: those in
+//! a pool that the node has deleted, but that still take space there.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -157,6 +158,8 @@ impl PoolWorker {
             let pool = watch.pools.entry(folder.clone()).or_default();
             pool.probe.update(&folder, files).await;
             if pool.probe.works() {
+                // `make_room` frees the pool's released files, and deletes old trash if the pool is short of its
+                // reserve.
                 let trash = context.trash.clone();
                 // The next round tries again, and the probe reports a pool that fails.
                 pool.cleanup
@@ -265,7 +268,8 @@ impl PoolWorker {
         copy: &FoundCopy,
     ) -> Option<DiskLocation> {
         let me = self.context.me;
-        // A pool that fails may return with the file, unless that pool has been removed.
+        // A missing file counts as lost only if its pool works or has been removed. Any other pool may return with the
+        // file.
         if let Some(part @ Part::InPool { pool, target }) = &copy.disk
             && let Some(WatchedPool { probe, .. }) = watch.pools.get(pool)
             && probe.lacks(target)

@@ -70,7 +70,7 @@ async fn fetch(
     vm: VmId,
     id: PointId,
 ) -> io::Result<()> {
-    // A node that does not answer must not cost a turn, which reads the whole disk.
+    // Connects first: `add_snapshot` reads the VM's whole disk, which would be wasted if the node does not answer.
     let mut session = context
         .peers
         .session(node, Progress::new(|| Ok(())))

@@ -19,8 +19,8 @@ use crate::ids::random_id;
 use crate::wire::client::Session;
 use crate::wire::{News, Request};
 
-/// Replicas of one node that get a whole disk at a time, and those that get changes. More would only share the same disk
-/// and link.
+/// Limits on the replicas of this node that are updated at the same time: with a whole disk, and with only its changes.
+/// More would only share the same disk and link.
 const WHOLE_COPIES_MAX: usize = 2;
 const UPDATES_MAX: usize = 8;
 /// Interval at which a waiting or working replica checks for changes of its group.
@@ -36,7 +36,7 @@ pub(crate) struct ReplicaCopier {
     context: Arc<Context>,
     whole_copies: Arc<Semaphore>,
     updates: Arc<Semaphore>,
-    /// Space that the journals need which are being applied.
+    /// Disk space that is reserved for the journals that are being applied.
     promised_bytes: Arc<AtomicU64>,
 }
 
@@ -118,8 +118,9 @@ impl ReplicaCopier {
     async fn report_failure(&self, source: &ReplicaSource, error: &io::Error) {
         let context = &self.context;
         let point = context.own_point(&source.group).await;
-        // The report of the first point may have been lost, and no later point may ever come. It goes first, because
-        // a source that is dead delays the next step by seconds.
+        // The cluster may have missed the report that the replica is whole, and with a dead source no later round
+        // repeats it. So it is sent here, before the news to the source, which take seconds to fail if the source is
+        // dead.
         let report = context
             .raft
             .read(|state| state.report_of_whole_replica(&source.group, context.me));
@@ -143,7 +144,7 @@ impl ReplicaCopier {
         let group = source.group.id;
         news.snapshots = self.context.own_snapshots(group).await;
         let request = Request::Confirm { group, news };
-        // The next news replace those that are lost.
+        // An error is ignored, because the next message replaces a lost one.
         let _ = self
             .context
             .peers
@@ -241,7 +242,7 @@ impl ReplicaCopier {
         let turns = match mode {
             ReceiveMode::FirstCopy | ReceiveMode::Comparison => &self.whole_copies,
             ReceiveMode::Changes => &self.updates,
-            // The guest is paused.
+            // The guest is paused during this copy, so the copy does not wait for a turn.
             ReceiveMode::LastWrites => return None,
         };
         delay.set(Some("other replicas of its node come first"));
@@ -337,8 +338,9 @@ fn fetch_snapshots(
     snapshots: &[PointId],
     until: Instant,
 ) -> io::Result<()> {
-    // Each round stores at least one chunk, and asks only for what it will store. So a snapshot arrives also over a link
-    // on which a chunk takes longer than a round.
+    // Each round fetches at least one chunk, so a snapshot arrives even over a link on which a chunk takes longer than
+    // a round. The batches double in size, and the deadline is checked only between them, so every requested chunk is
+    // stored.
     let mut fetched = 0;
     let mut fetch = |mut objects: &[Object], each: &mut dyn FnMut(Vec<u8>) -> io::Result<()>| {
         if !matches!(objects.first(), Some(Object::Chunk(_))) {
