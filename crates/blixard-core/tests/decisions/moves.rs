@@ -265,6 +265,17 @@ fn a_rebalancing_makes_few_moves_and_gives_their_reasons() {
 }
 
 #[test]
+fn a_host_that_has_returned_without_capacity_is_the_fullest() {
+    let mut world = World::of("1: 1024\n2: 1024");
+    let shrunk = world.state.nodes.get_mut(&NodeId(2)).unwrap();
+    shrunk.capacity.vcpus = 0;
+
+    let plan = text(&world.state.plan_rebalancing(&world.present()));
+    assert_eq!(plan.len(), 1, "{plan:?}");
+    assert!(plan[0].starts_with("VM b to 1: "), "{plan:?}");
+}
+
+#[test]
 fn a_drain_moves_two_vms_at_a_time_and_names_what_stays() {
     let mut world = World::of("1: 512 2048 512 512!\n2: 3072\n3: 1024");
     let pinned = "VM d stays: it is pinned to its node: run `blixard vm set d --unset node` first";

@@ -102,7 +102,7 @@ impl<'a> Rebalancing<'a> {
             .loads
             .keys()
             .copied()
-            .filter(|to| self.share(*to) + EVEN_WITHIN_PPM <= share)
+            .filter(|to| share.saturating_sub(self.share(*to)) >= EVEN_WITHIN_PPM)
             .collect();
         if emptier.is_empty() {
             return false;
