@@ -242,10 +242,12 @@ impl Trash {
         }
 
         let mut last_failure = None;
-        for round in 0_u64.. {
+        // An earlier process, or a failed round, may have left entries half deleted.
+        let mut may_have_remains = true;
+        loop {
             let trash = self.clone();
             let expired = tasks::blocking(move || {
-                if round == 0 {
+                if may_have_remains {
                     trash.inner.store.finish_deletions()?;
                 }
                 let has_entries = trash.expire(None, 0)?;
@@ -259,6 +261,7 @@ impl Trash {
             {
                 tracing::warn!(error, "cannot delete old entries of the trash; retrying");
             }
+            may_have_remains = failure.is_some();
             last_failure = failure;
 
             if result.unwrap_or(true) {
