@@ -1,7 +1,8 @@
 //! The protocol between OpenTofu or Terraform and a provider: version 6 of their plugin protocol.
 //!
 //! OpenTofu starts the provider, reads one line from it, and then sends gRPC requests to a Unix socket. This crate
-//! answers those that need only the schemas, and hands each other one to its caller as a [`Call`]. It knows no resource.
+//! answers the requests that need only the schemas, and hands every other request to its caller as a [`Call`]. It has
+//! no code for any particular resource.
 //!
 //! This crate is a part of the program `blixard`. Its items may change in any release.
 

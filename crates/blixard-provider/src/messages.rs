@@ -144,7 +144,7 @@ pub(crate) struct ConfigureResponse {
     pub(crate) diagnostics: Vec<Diagnostic>,
 }
 
-/// State as a file has it.
+/// State of a resource as JSON, from OpenTofu's state file.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct RawState {
     #[prost(bytes = "vec", tag = "1")]

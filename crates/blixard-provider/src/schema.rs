@@ -28,7 +28,7 @@ pub struct Attribute {
     pub shape: Shape,
     /// Side that sets it.
     pub mode: Mode,
-    /// Value that it has where the provider's own form leaves it out.
+    /// Value that is filled in when a value from the provider omits this attribute.
     pub default: Value,
     /// True to hide it in plans.
     pub is_sensitive: bool,

@@ -70,6 +70,8 @@ pub async fn serve(
     let (acceptor, certificate) = tls.transpose()?.unzip();
 
     let certificate = certificate.unwrap_or_default();
+    // Fields: version of the handshake, version of the plugin protocol, kind of socket, address, transport,
+    // certificate.
     announce(&format!("1|6|unix|{}|grpc|{certificate}", path.display()));
 
     let server = Arc::new(Server {
@@ -77,7 +79,8 @@ pub async fn serve(
         calls,
         shutdown: CancellationToken::new(),
     });
-    // OpenTofu has one connection. Its end also ends the provider of an OpenTofu that was killed.
+    // OpenTofu opens only one connection. The provider ends when that closes, so it does not outlive an OpenTofu that
+    // was killed.
     let (stream, _) = listener.accept().await.context("wait for OpenTofu")?;
     let served = async {
         match acceptor {

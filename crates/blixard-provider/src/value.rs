@@ -65,7 +65,8 @@ impl Value {
             |text: rmpv::Utf8StringRef<'_>| text.into_string().context("a string is not UTF-8");
         Ok(match value {
             ValueRef::Nil => Self::Null,
-            // Each extension stands for an unknown value. Some describe it further.
+            // OpenTofu encodes an unknown value as a MessagePack extension. Its payload may constrain the value, and is
+            // ignored.
             ValueRef::Ext(..) => Self::Unknown,
             ValueRef::Boolean(value) => Self::Plain(value.into()),
             ValueRef::Integer(number) => match number.as_i64() {
