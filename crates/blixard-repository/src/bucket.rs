@@ -19,7 +19,7 @@ use crate::{Progress, damaged};
 use http::Refusal;
 
 const DEFAULT_REGION: &str = "us-east-1";
-/// Tries of a request for which a client waits.
+/// Most tries of a request that is not part of long work: a client is waiting for the answer.
 const QUICK_TRIES_MAX: u32 = 5;
 /// Time for which long work waits for a server that has a temporary failure.
 const OUTAGE_MAX: Duration = Duration::from_secs(10 * 60);
@@ -37,7 +37,8 @@ pub(crate) struct Bucket {
     secrets: [String; 2],
 }
 
-/// Long work to which a request belongs. Without one, the request gives up after seconds.
+/// Progress of the long work, such as a backup, to which a request belongs. Such a request is retried for up to
+/// `OUTAGE_MAX`. With `None`, it gives up after `QUICK_TRIES_MAX` tries.
 pub(crate) type Waiter<'a> = Option<&'a Progress>;
 
 /// Failure of one try of a request.
@@ -154,7 +155,7 @@ impl Bucket {
         let stored = self.run(waiter, async || {
             self.client.put(&self.path(name), content.clone()).await
         })?;
-        // A bucket whose versions are switched off gives this id.
+        // A bucket whose versioning is switched off gives the version id "null".
         Ok(stored.version.is_some_and(|version| version != "null"))
     }
 

@@ -21,7 +21,7 @@ pub(crate) const DISK: &str = "disk0";
 const VOLUME: &str = "volume-";
 /// Most chunks of a point, which are 4 TiB. Their list takes about 400 MiB of memory.
 pub(crate) const CHUNKS_MAX: u64 = 4 << 20;
-/// Length of the text: a line has a number, a hash and two separators.
+/// Maximum length of a list as text. A line has a number, a hash and two separators.
 pub(crate) const LIST_BYTES_MAX: u64 = CHUNKS_MAX * 80;
 
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -30,7 +30,8 @@ pub(crate) struct ChunkList(pub(crate) BTreeMap<String, ListedFile>);
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct ListedFile {
     pub(crate) bytes: u64,
-    /// Hash of each chunk by its number, or none for zeros. A disk leaves out the chunks of its image.
+    /// Hash of each chunk by its number; `None` for a chunk of zeros. A disk has no entry for a chunk that still comes
+    /// from its image.
     pub(crate) chunks: BTreeMap<u64, Option<Hash>>,
 }
 
@@ -85,6 +86,7 @@ impl ChunkList {
 
     fn read(text: &[u8]) -> Option<Self> {
         let mut list = Self::default();
+        // The file whose `file` line was read last. The following chunk lines belong to it.
         let mut open = None;
         for line in str::from_utf8(text).ok()?.lines() {
             let (first, rest) = line.split_once(' ')?;

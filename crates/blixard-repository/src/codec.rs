@@ -52,7 +52,7 @@ pub fn key_in(text: &str) -> io::Result<String> {
 
 struct Keys {
     identity: Identity,
-    /// Never stored: each holder of it can write objects that decrypt.
+    /// The public key. It is never stored, because knowing it is enough to forge objects that decrypt.
     recipient: Recipient,
     hashing: [u8; 32],
 }

@@ -28,7 +28,8 @@ pub enum Object {
     Chunk(BlobHash),
 }
 
-/// Function that calls its second argument with the stored bytes of each object, in order.
+/// Function that fetches objects from the source store. It calls its second argument with the stored bytes of each
+/// object, in order.
 pub type Fetch<'a> =
     &'a mut dyn FnMut(&[Object], &mut dyn FnMut(Vec<u8>) -> io::Result<()>) -> io::Result<()>;
 

@@ -11,9 +11,10 @@ use crate::damaged;
 const DEPTH_MAX: usize = 1;
 
 pub(crate) struct Folder {
-    /// Folder that is never created, because it may be a mount point, or belong to a VM that is being deleted.
+    /// Folder that must exist already. This code creates only folders below it, because it may be a mount point, or
+    /// belong to a VM that is being deleted.
     pub(crate) base: PathBuf,
-    /// The base, or a folder below it.
+    /// Folder to which the names of objects are relative: `base`, or a folder below it.
     pub(crate) root: PathBuf,
 }
 
@@ -43,6 +44,7 @@ impl Folder {
             .map_err(|failure| failure.error)
     }
 
+    /// Creates a folder and its missing parents below `base`, and flushes each new name.
     fn create(&self, folder: &Path) -> io::Result<()> {
         let Some(parent) = folder
             .parent()

@@ -28,7 +28,8 @@ pub struct PointManifest {
     pub vm: Subject,
     /// Hash of the list of chunks, computed like that of a chunk.
     pub(crate) list_hash: BlobHash,
-    /// Time of the last point that has found all chunks in a list of the storage, if this point has not asked for one.
+    /// `None` if this point has listed the storage to check that its chunks exist. Otherwise the time of the earlier
+    /// point on whose listing it relies (see `write.rs`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) listed_at: Option<UnixMs>,
 }
@@ -54,7 +55,7 @@ pub struct Subject {
     pub architecture: Architecture,
     /// Authority for logins that its guest trusts.
     pub login: Option<PointLogin>,
-    /// Scheduled backups that it has from a policy. A newer release may have written them too.
+    /// Backup schedule that the VM inherits from a policy. It is raw JSON for the same reason as `definition`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     inherited_backup: Option<serde_json::Value>,
     /// Pools of its volumes by their serial numbers, where they differ from that of its own disk.
@@ -89,7 +90,7 @@ impl PointManifest {
 }
 
 impl Subject {
-    /// Describes a VM of the state, without its login. Returns none if its image is unknown.
+    /// Describes a VM of the state, without its login. Returns `None` if its image is unknown.
     pub fn of(state: &State, vm: &Vm) -> Option<Self> {
         Self::on_image(state, vm, vm.image())
     }
@@ -158,7 +159,7 @@ impl Subject {
         Some((self.image_files().pop()?, disk.format))
     }
 
-    /// Returns the image of the VM's project that has the content of the VM's.
+    /// Finds an image in the cluster that the VM's project has, and whose content equals that of this point's image.
     #[doc(hidden)]
     pub fn image_in<'a>(&self, state: &'a State) -> Option<&'a Image> {
         state.images.values().find(|image| {
@@ -166,7 +167,7 @@ impl Subject {
         })
     }
 
-    /// Returns true if an image has the content of the VM's, whatever its name and its index of chunks.
+    /// Returns true if `image` has the same content as this point's image. Names and indexes of chunks may differ.
     pub fn has_image(&self, image: &Manifest) -> bool {
         image_files(image, self.boot_mode.cdrom) == self.image_files()
             && cmdline(image) == cmdline(&self.image)
@@ -180,7 +181,8 @@ fn cmdline(image: &Manifest) -> Option<&str> {
     }
 }
 
-/// Returns the files of an image. The name of a disk says whether the VM's own disk is on top of it.
+/// Returns the files of an image, with its disk last. That disk is named `image.*` if the VM's own disk is an overlay
+/// on it, and `cdrom.*` if it is a CD-ROM.
 fn image_files(image: &Manifest, is_cdrom: bool) -> Vec<ImageFile> {
     let mut files = Vec::new();
     if let Manifest::Kernel { kernel, initrd, .. } = image {

@@ -73,7 +73,8 @@ impl OpenPoint {
         Ok(self.listed(file)?.bytes)
     }
 
-    /// Returns a function that describes the chunk of a file with a number.
+    /// Returns a function that tells, for the number of a chunk, whether the file has data or zeros there, or leaves
+    /// the chunk to its base image.
     ///
     /// # Errors
     /// When the point lacks the file.
@@ -89,7 +90,7 @@ impl OpenPoint {
         })
     }
 
-    /// Reads and verifies a chunk. One of zeros has no bytes.
+    /// Reads and verifies a chunk. Returns an empty vector for a chunk of zeros.
     ///
     /// # Errors
     /// When the point lacks it, it is damaged, or it cannot be fetched.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::Progress;
 
-/// Bytes that wait for a rate limit at a time. The work can be interrupted between two such waits.
+/// Most bytes that are requested from the rate limiter at once. The work can be interrupted between two such requests.
 const STEP_BYTES: u64 = 64 << 10;
 
 /// Direction of a transfer, as this host sees it.
@@ -20,7 +20,8 @@ pub enum Direction {
 /// Blocks until some bytes may be transferred.
 type RateLimit = dyn Fn(Direction, u64) + Send + Sync;
 
-/// Conditions of long work. Its requests wait for minutes while a server has a temporary failure.
+/// Progress and rate limit of long work, such as a backup. Requests of such work are retried for minutes while a server
+/// has a temporary failure.
 #[derive(Clone)]
 pub struct Pacing {
     progress: Progress,
@@ -55,6 +56,7 @@ impl Pacing {
         while bytes > STEP_BYTES {
             wait(direction, STEP_BYTES);
             bytes -= STEP_BYTES;
+            // Advancing by 0 only checks whether the work has to end.
             self.progress.advance(0)?;
         }
         wait(direction, bytes);

@@ -52,7 +52,7 @@ impl Progress {
         self.0.delay.lock()
     }
 
-    /// Waits for a reason, unless the work has to end.
+    /// Sleeps for `time`, while `delay` reports `reason`. Fails early if the work has to end.
     pub(crate) fn wait(&self, time: Duration, reason: &str) -> io::Result<()> {
         let end = Instant::now() + time;
         *self.last_delay() = Some((reason.to_owned(), end));
@@ -68,7 +68,7 @@ impl Progress {
         self.0.bytes_total.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Adds work that is done.
+    /// Adds work that is done, and calls `check`. Callers pass 0 to only check whether the work has to end.
     ///
     /// # Errors
     /// When the work has to end.

@@ -13,7 +13,8 @@ const PROBE: &str = "probe";
 
 pub(crate) struct Storage {
     backend: Backend,
-    /// Set for long work.
+    /// Set when the storage serves long work, such as a backup. Requests then keep to a rate limit and wait through
+    /// outages.
     pub(crate) pacing: OnceLock<Pacing>,
 }
 
@@ -30,7 +31,7 @@ impl Storage {
         }
     }
 
-    /// Returns true if a list takes one request for each 1,000 objects.
+    /// Returns true if listing objects is slow: a bucket needs one request for each 1,000 objects.
     pub(crate) fn has_costly_lists(&self) -> bool {
         matches!(self.backend, Backend::Bucket(_))
     }

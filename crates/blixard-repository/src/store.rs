@@ -75,7 +75,8 @@ impl VmStore {
         format!("{kind}/{}/{rest}", self.owner)
     }
 
-    /// Returns the objects of one kind whose names have a value.
+    /// Lists this owner's objects of one kind, and collects what `value_of` returns for their names. Skips a name for
+    /// which it returns `None`.
     pub(crate) fn listed<T, All>(
         &self,
         kind: &str,
@@ -136,7 +137,8 @@ impl VmStore {
     pub(crate) fn chunk(&self, hash: Hash) -> io::Result<Vec<u8>> {
         self.get(&self.name(CHUNKS, hash), CHUNK_BYTES, Some(hash))
             .inspect_err(|error| {
-                // Each new point lists the chunks of a folder, and so finds a missing one by itself.
+                // A missing chunk needs a mark only in a bucket. In a folder, each new point lists all chunks, and so
+                // notices that one is missing.
                 let needs_mark = match error.kind() {
                     io::ErrorKind::NotFound => self.objects.storage.has_costly_lists(),
                     kind => kind == io::ErrorKind::InvalidData,
@@ -245,7 +247,8 @@ impl VmStore {
                 .storage
                 .delete(&self.name(POINTS, format!("{id}.json")))?;
         }
-        // A manifest that came back after a power loss would lack its chunks.
+        // The deletions must be durable before chunks are deleted. Otherwise a power loss could bring back a manifest
+        // that lacks its chunks.
         self.objects.storage.sync(&self.prefix(POINTS))
     }
 
@@ -276,6 +279,8 @@ impl VmStore {
             progress.advance(0)?;
         }
 
+        // If the newest point has avoided listing the bucket's chunks, this function avoids it too. It then takes the
+        // candidates for deletion from the `.list` files of the deleted points.
         let mut kinds = vec![CHUNKS, DAMAGED, POINTS];
         if newest.is_some_and(|newest| newest.listed_at.is_some())
             && let Some(chunks) = self.chunks_of_deleted_points(&points)?
@@ -285,7 +290,8 @@ impl VmStore {
             kinds.retain(|kind| *kind != CHUNKS);
         }
 
-        // The lists go last, so that they show an interruption.
+        // The `.list` files, in `POINTS`, are deleted last. After an interruption, they show that chunks remain to be
+        // deleted.
         for kind in kinds {
             let unused: Vec<_> = self.listed(kind, |name| {
                 is_unused(name, &points, &needed).then(|| self.name(kind, name))
@@ -295,7 +301,7 @@ impl VmStore {
         Ok(())
     }
 
-    /// Returns the chunks in the lists that have no manifest, or none if such a list is damaged.
+    /// Returns the chunks in the lists that have no manifest, or `None` if such a list is damaged.
     fn chunks_of_deleted_points(&self, complete: &[PointId]) -> io::Result<Option<HashSet<Hash>>> {
         let mut chunks = HashSet::new();
         for id in self.points_with_lists()? {
@@ -327,7 +333,7 @@ impl VmStore {
 }
 
 /// Returns true for a list or a chunk that no complete point needs, and for the temporary file of an interrupted write.
-/// The storage may also have files that a person has put there.
+/// Returns false for any other name, because a person may have put that file there.
 fn is_unused(name: &str, points: &[PointId], needed: &HashSet<Hash>) -> bool {
     if let Some(id) = name.strip_suffix(".list") {
         return id.parse().is_ok_and(|id| !points.contains(&id));

@@ -84,7 +84,7 @@ pub fn encode_end(result: &io::Result<()>) -> Vec<u8> {
     }
 }
 
-/// Decodes the next frame with a function that fills a buffer. Returns none at the end of a valid point.
+/// Decodes the next frame with a function that fills a buffer. Returns `None` at the end of a valid point.
 ///
 /// # Errors
 /// When the sender reports a failure, or the stream is cut off or malformed.

@@ -22,7 +22,7 @@ const HEADER_BYTES_MAX: u64 = 64 << 10;
 #[derive(Serialize, Deserialize)]
 struct Header {
     format: u32,
-    /// Hash of empty content under the key; none without encryption.
+    /// Hash of empty content under the key; `None` without encryption.
     key_check: Option<String>,
 }
 
@@ -47,7 +47,7 @@ impl Entry {
         self.store.owner == owner(cluster, self.vm)
     }
 
-    /// Reads the manifest. Returns none if the backup was deleted after it was listed.
+    /// Reads the manifest. Returns `None` if the backup was deleted after it was listed.
     fn describe(&self) -> io::Result<Option<(Backup, Option<PointManifest>)>> {
         let mut backup = Backup::new(self.id, self.vm);
         let owner = self.store.owner.split_once('.');
@@ -96,7 +96,8 @@ impl Selection {
         let Some(projects) = &self.projects else {
             return true;
         };
-        // A VM never leaves its project, so any intact manifest tells that of all its backups.
+        // A VM never leaves its project, so any intact manifest gives the project of all its backups. Without an intact
+        // manifest, the backups count as part of the default project.
         match backups.iter().find_map(|backup| backup.vm.as_ref()) {
             Some(name) => projects.contains(name.project()),
             None => projects.contains(blixard_core::ProjectName::DEFAULT),
@@ -273,7 +274,8 @@ impl Repository {
         }
     }
 
-    /// Returns the backups that a cluster makes of a VM. Each cluster has its own, because a restored VM keeps its id.
+    /// Returns the store for the backups that a cluster makes of a VM. Each cluster has its own store, because a VM
+    /// keeps its id when another cluster restores it.
     pub fn store(&self, cluster: ClusterId, vm: VmId) -> VmStore {
         VmStore {
             objects: self.0.clone(),

@@ -16,7 +16,8 @@ use crate::Progress;
 const WORKERS_MAX: usize = 8;
 /// Interval at which a waiting caller checks whether it has to give up.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
-/// Time limit for one object, also where the storage has none. It is above the wait for a bucket's server.
+/// Time limit for one object, even if the storage has no limit of its own. It is longer than the time for which a
+/// request to a bucket waits through an outage.
 const OBJECT_TIMEOUT: Duration = Duration::from_secs(20 * 60);
 /// Time for which a caller that gives up waits for the objects in progress, so that it can delete them.
 const END_TIMEOUT: Duration = Duration::from_secs(2);
@@ -70,7 +71,7 @@ impl<T: Send + 'static> Workers<T> {
             .map_err(|_| io::Error::other("the workers have ended"))
     }
 
-    /// Returns the result of the oldest call, or none if there is no call.
+    /// Returns the result of the oldest call, or `None` if there is no call.
     pub(crate) fn pop(&mut self) -> io::Result<Option<T>> {
         let deadline = Instant::now() + OBJECT_TIMEOUT;
         while let Some(oldest) = self.pending.front() {

@@ -1,9 +1,10 @@
 //! Writes a point: its new chunks, then its list, then its manifest. An interruption leaves only chunks, which the next
 //! attempt does not send again.
 //!
-//! A point must know which chunks the storage has. It lists those of a folder. A list of a large bucket takes thousands
-//! of requests, so there only one point a day asks for it. The others trust the newest point after a sample, and look up
-//! each chunk that this point lacks.
+//! The writer must know which chunks the storage has. In a folder, it lists them. Listing a large bucket takes
+//! thousands of requests, so there only one point a day does that. For the other points, the writer looks up a sample
+//! of the previous point's chunks, and then assumes that all of them exist. It looks up each further chunk before it
+//! sends it.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs::File;
@@ -22,8 +23,8 @@ use crate::store::{CHUNKS, DAMAGED, POINTS};
 use crate::workers::{Workers, in_order};
 use crate::{ImageFile, PointManifest, Progress, VmStore, context, is_damage};
 
-/// Time for which points rely on one list of a bucket's chunks. It is a little less than a day, so that each daily
-/// backup has its own.
+/// Time for which points rely on one listing of a bucket's chunks. It is a little less than a day, so that each daily
+/// backup makes a new listing.
 const LIST_VALID_MS: u64 = 23 * 3600 * 1000;
 /// Chunks of the newest point that are looked up in place of a list.
 const SAMPLE_CHUNKS: usize = 8;
@@ -40,9 +41,10 @@ struct Writer<'a> {
     workers: Workers<StoredChunk>,
     /// Chunks that the store has intact, or that a worker is writing.
     present: Arc<Mutex<HashSet<Hash>>>,
-    /// Time of the earlier list of chunks on which this point relies. `present` then lacks those of older points.
+    /// Time of the earlier listing on which this point relies; `None` if it has listed the storage itself. With `Some`,
+    /// `present` starts with only the previous point's chunks, so the storage may have more.
     listed_at: Option<UnixMs>,
-    /// Files of the newest point whose chunks are all present.
+    /// Files of the previous point that this point can build on: all their chunks are present.
     base: ChunkList,
     list: ChunkList,
     /// Name of the disk whose chunks arrive.
@@ -53,8 +55,9 @@ struct Writer<'a> {
 impl VmStore {
     /// Writes a point with the files of its image.
     ///
-    /// `read` passes the pieces to its sink, and returns the manifest. It gets the mark of the newest point for each disk
-    /// that is intact there. It may then leave out the chunks that have not changed since.
+    /// `read` passes the pieces to its sink, and returns the manifest. Its first argument has the `mark` of the
+    /// previous point for each disk whose chunks are all intact, by the disk's serial number (`None` is the VM's own
+    /// disk). For these disks, `read` may leave out the chunks that have not changed since that mark.
     ///
     /// # Errors
     /// When `read` or the storage fails. The point does not exist then, unless only the last flush has failed.
@@ -84,7 +87,8 @@ impl VmStore {
         };
         base.0
             .retain(|_, file| file.hashes().all(|hash| present.contains(&hash)));
-        // The update of a container gives its VM other files under the same names.
+        // An image file of the previous point is reused only if its hash is the same. The update of a container gives
+        // its VM other files under the same names.
         let earlier_files = newest.as_ref().map(|newest| newest.vm.image_files());
         for (file, _) in image {
             if !earlier_files
@@ -122,7 +126,8 @@ impl VmStore {
         writer.finish(manifest, &marked)
     }
 
-    /// Returns the time of the last list of chunks, unless a new point needs a list of its own.
+    /// Returns the time of the last listing of the storage's chunks, if a new point may rely on it. Returns `None` if
+    /// the point has to list them again.
     fn time_of_valid_list(
         &self,
         newest: &PointManifest,
@@ -137,7 +142,7 @@ impl VmStore {
             return Ok(None);
         }
 
-        // Each point takes another sample.
+        // The clock chooses the offset, so that each point checks a different sample.
         let step = count.div_ceil(SAMPLE_CHUNKS);
         let sample = files.hashes().skip(now.0 as usize % step).step_by(step);
         let lookups = sample.map(|hash| {
@@ -286,7 +291,8 @@ impl Writer<'_> {
             check_presence(store, used)?;
         }
         for hash in repaired {
-            // A key may lack the right to delete. A mark that stays only has its chunk written again.
+            // The bucket's access key may lack the right to delete. If the mark stays, the next point only writes the
+            // chunk once more.
             let _ = storage.delete(&store.name(DAMAGED, hash));
         }
 

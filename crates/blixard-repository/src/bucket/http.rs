@@ -46,7 +46,7 @@ pub(super) struct Refusal {
 impl Client {
     /// Creates the client. With `certificates` in PEM, it trusts only those.
     pub(super) fn new(endpoint: Option<&Url>, certificates: Option<&str>) -> io::Result<Self> {
-        // This fails if a provider is installed already.
+        // This fails only if rustls has a crypto provider already, which is fine.
         let _ = rustls::crypto::ring::default_provider().install_default();
 
         let mut builder = reqwest::Client::builder()
@@ -63,7 +63,7 @@ impl Client {
             builder =
                 builder.tls_backend_preconfigured(blixard_outbound::tls::trusting(certificates)?);
         } else if endpoint.is_some_and(|url| url.scheme() == "http") {
-            // This works on a host without certificates.
+            // Plain HTTP needs no root certificates. Loading none lets the client work on a host that has none.
             builder = builder.tls_certs_only([]);
         }
         let client = builder.build();
@@ -146,7 +146,8 @@ impl Refusal {
             || self.has_code("RequestTimeout")
     }
 
-    /// Returns the flag that the server asks for. `region` is the one of the request.
+    /// Returns advice on the command-line flags that would fix the refusal. `region` is the region that the request
+    /// used.
     pub(super) fn advice(&self, region: &str) -> Option<String> {
         if let Some(right) = self.region.as_deref().filter(|right| *right != region)
             && super::is_region(right)
