@@ -44,7 +44,7 @@ pub(crate) async fn serve(socket: UdpSocket, interface: u32, guest: Ipv4Addr) {
     .concat();
     let advertisement = [header, option].concat();
     loop {
-        // A guest that has missed it asks for one.
+        // An error is ignored: a guest that has missed the advertisement sends a solicitation.
         let _ = socket
             .send_to(
                 &advertisement,

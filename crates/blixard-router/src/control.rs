@@ -1,6 +1,6 @@
 //! Starts a router, and sends it the requests of its node. All calls block.
 //!
-//! A router outlives an upgrade of its node, so these messages only grow by fields with defaults.
+//! A router outlives an upgrade of its node, so a change to these messages may only add fields that have defaults.
 
 use std::ffi::OsString;
 use std::fs::{DirBuilder, File};

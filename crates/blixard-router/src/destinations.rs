@@ -10,8 +10,9 @@ use blixard_core::{Outbound, Protocol, Subnet};
 use crate::control::Setup;
 use crate::host_addresses;
 
-/// Address of the host in guests, as in QEMU's user-mode network. Only tunnels come from it, and it leads to the
-/// exceptions on the host's loopback interface.
+/// Address of the host as guests see it, as in QEMU's user-mode network. Only tunnels (the node's own connections to a
+/// guest's port) have it as their source. A guest that connects to it reaches the host's loopback interface, but only
+/// at the ports in `Setup::exceptions`.
 pub(crate) const HOST_IN_GUEST: Ipv4Addr = Ipv4Addr::new(10, 0, 2, 2);
 
 /// Services of clouds for their hosts, outside of the link-local range: Alibaba, Volcano Engine, Azure and Oracle.
@@ -30,7 +31,8 @@ const METADATA_V6: [[u16; 2]; 5] = [
     [0xfd00, 0xc1],
 ];
 
-/// Returns the address that the host connects to for a guest, or none if it refuses. `protocol` is none for a ping.
+/// Returns the address that the host connects to for a guest, or `None` if the guest may not reach `wanted`. `protocol`
+/// is `None` for a ping. `is_own` tells whether an address belongs to the host.
 pub(crate) fn resolve(
     setup: &Setup,
     outbound: Outbound,
@@ -65,8 +67,8 @@ pub(crate) fn resolve(
     Some(to)
 }
 
-/// Returns true if each guest of this host could have the host connect to an address, without an exception or a
-/// published port. `subnet` is that of the guests, if it is known.
+/// Returns true if guests can reach an address through the router without an exception or a published port. A VM's own
+/// outbound rule is not considered. `subnet` is the guests' subnet, if it is known.
 pub fn guest_may_reach(address: SocketAddr, subnet: Option<Subnet>) -> bool {
     let ip = address.ip();
     if is_reserved(ip) || subnet.is_some_and(|subnet| is_in(subnet, ip)) {
@@ -86,12 +88,14 @@ pub(crate) fn permits(outbound: Outbound, address: IpAddr) -> bool {
         IpAddr::V4(ip) => {
             ip.is_private() || matches!(ip.octets(), [100, 64..128, ..] | [192, 0, 0, _])
         }
+        // Global unicast addresses are those in 2000::/3.
         IpAddr::V6(ip) => ip.segments()[0] >> 13 != 1,
     };
     outbound == Outbound::All || (outbound == Outbound::Internet && !is_private)
 }
 
-/// Returns true unless an address is one that no connection of a guest with this rule could reach.
+/// Returns false if a guest with this rule cannot reach an address. This is a rough filter for DNS answers: `resolve`
+/// decides about each connection.
 pub(crate) fn may_reach(outbound: Outbound, address: IpAddr) -> bool {
     permits(outbound, address) && !is_reserved(address)
 }
@@ -104,7 +108,7 @@ fn is_reserved(address: IpAddr) -> bool {
         }
         IpAddr::V6(ip) => {
             let [first, second, ..] = ip.segments();
-            // Only global and unique local addresses remain.
+            // All addresses are reserved except global (2000::/3) and unique local ones.
             (first >> 13 != 1 && !ip.is_unique_local()) || METADATA_V6.contains(&[first, second])
         }
     }

@@ -84,6 +84,7 @@ pub(crate) fn reply(request: &[u8], lease: Lease) -> Option<Vec<u8>> {
     let is_ethernet_request =
         array(request, 0)? == [1, 1, 6] && array(request, OPTIONS_AT - 4)? == COOKIE;
     let options = request.get(OPTIONS_AT..).filter(|_| is_ethernet_request)?;
+    // A client that renews its lease has its address in the field `ciaddr`, at offset 12, and not in an option.
     let wanted = option(options, REQUESTED_ADDRESS)
         .and_then(|value| array(value, 0))
         .or(array(request, 12))?;
@@ -95,7 +96,8 @@ pub(crate) fn reply(request: &[u8], lease: Lease) -> Option<Vec<u8>> {
         _ => return None,
     };
 
-    // The transaction, the flags and the hardware address stay as they are.
+    // The reply keeps the request's transaction id, flags and hardware address. It changes `op` to BOOTREPLY, clears
+    // `hops` and the four IP addresses, and puts the guest's address into `yiaddr`.
     let mut reply = request[..44].to_vec();
     reply[0] = 2;
     reply[3] = 0;
@@ -122,7 +124,7 @@ pub(crate) fn reply(request: &[u8], lease: Lease) -> Option<Vec<u8>> {
             add(ROUTER, &gateway);
         }
         if has_lan {
-            // A client that reads this option ignores the last one.
+            // A client that reads `CLASSLESS_ROUTES` ignores `ROUTER`, so the default route is repeated here.
             let default = if has_default_route {
                 [&[0][..], &gateway].concat()
             } else {

@@ -28,7 +28,7 @@ use crate::{DOMAIN, destinations, sockets};
 use host::HostSettings;
 
 pub(crate) const PORT: u16 = 53;
-/// Names keep their addresses, but a name can pass to another VM.
+/// Short, because a name can pass to another VM, which has another address.
 const TTL_S: u32 = 5;
 /// Far more than a query needs. It bounds the work of the decoder.
 const QUERY_BYTES_MAX: usize = 1024;
@@ -42,7 +42,7 @@ const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Decision {
     Answer(Vec<u8>),
-    /// Has the answer for the case that no resolver gives one.
+    /// The query goes to the host's resolvers. Holds the answer to send if none of them gives one.
     Forward(Vec<u8>),
 }
 
@@ -92,7 +92,7 @@ pub(crate) async fn serve_tcp(listener: TcpListener, router: Arc<Router>, guest:
     }
 }
 
-/// Answers one query on a connection. Returns none if the connection has to end.
+/// Answers one query on a connection. Returns `None` if the connection has to end.
 async fn exchange(client: &mut TcpStream, router: &Arc<Router>, guest: &Guest) -> Option<()> {
     let query = read_message(client, QUERY_BYTES_MAX).await.ok()?;
     let answer = answer(router, guest, &query, Protocol::Tcp).await?;
@@ -128,7 +128,8 @@ async fn answer(
             add_addresses(&mut response, &question, &addresses);
             return response.to_vec().ok();
         }
-        // The lookup has asked for this name already.
+        // `addresses_of` has already asked the resolvers for a name in the guests' domain, so the query is not
+        // forwarded again.
         if without_domain(name).is_some() {
             return Some(failure);
         }
@@ -153,7 +154,8 @@ fn add_addresses(response: &mut Message, question: &Query, addresses: &[IpAddr])
     }
 }
 
-/// Search for the addresses that only the host's own settings give to a name.
+/// Lookup of a name in the host's `/etc/hosts`, and with the host's search domains. Forwarding the query would use
+/// neither.
 struct Lookup<'a> {
     router: &'a Arc<Router>,
     settings: &'a HostSettings,
@@ -162,7 +164,7 @@ struct Lookup<'a> {
 }
 
 impl Lookup<'_> {
-    /// Returns the addresses of a name that the guest may reach, or none if the search does not find the name.
+    /// Returns the addresses of a name that the guest may reach, or `None` if the search does not find the name.
     async fn addresses_of(&self, name: &str) -> Option<Vec<IpAddr>> {
         let short_name = without_domain(name);
         for listed in [name].into_iter().chain(short_name) {
@@ -217,7 +219,7 @@ impl Lookup<'_> {
     }
 }
 
-/// Decodes a query of the guest at `asker`. Returns none for a message that gets no answer.
+/// Decodes a query of the guest at `asker`. Returns `None` for a message that gets no answer.
 pub(crate) fn decide(
     config: &RouterConfig,
     asker: Ipv4Addr,
@@ -232,7 +234,8 @@ pub(crate) fn decide(
     let mut response = Message::response(message.metadata.id, message.metadata.op_code);
     response.metadata.recursion_desired = message.metadata.recursion_desired;
     response.metadata.recursion_available = true;
-    // Resolvers trust the host's address, and might accept an update from it.
+    // Only plain queries with one question pass. A resolver may trust the host's address, and accept a guest's DNS
+    // update from it.
     let ([question], OpCode::Query) = (&message.queries[..], message.metadata.op_code) else {
         response.metadata.response_code = ResponseCode::NotImp;
         return response.to_vec().ok().map(Decision::Answer);
@@ -248,7 +251,7 @@ pub(crate) fn decide(
             Some(Some(RData::A(A(address))))
         }
         [.., DOMAIN] if outbound == Outbound::None => None,
-        // Companies and clouds use this domain too.
+        // No VM has this name. Companies and clouds use `.internal` too, so the host's resolvers may know it.
         [.., DOMAIN] => {
             response.metadata.response_code = ResponseCode::NXDomain;
             return response.to_vec().ok().map(Decision::Forward);

@@ -14,7 +14,8 @@ const V4_HAS_MORE: u16 = 0x2000;
 const V6_HAS_MORE: u16 = 1;
 /// Payload of a fragment. It is a multiple of 8, and fits into each link that carries IPv6.
 const PAYLOAD_BYTES: usize = 1232;
-/// Packets that may be incomplete at once. The kernel has joined each before, and sends its fragments in one go.
+/// Most packets that may be incomplete at once. Few are enough: the kernel has reassembled each packet before, and
+/// sends all its fragments in a row.
 const INCOMPLETE_MAX: usize = 16;
 
 /// Addresses and id, which all fragments of a packet share.
@@ -30,7 +31,7 @@ struct Fragment<'a> {
 }
 
 impl<'a> Fragment<'a> {
-    /// Returns none for a packet that is no fragment.
+    /// Returns `None` for a packet that is no fragment.
     fn parse(bytes: &'a [u8]) -> Option<Self> {
         match bytes.first()? >> 4 {
             4 => Self::parse_v4(bytes),
@@ -81,7 +82,7 @@ impl<'a> Fragment<'a> {
     }
 }
 
-/// Joins a header without options and a payload. Returns none if the payload is too long.
+/// Joins a header without options and a payload. Returns `None` if the payload is too long.
 fn packet_of(mut header: Vec<u8>, payload: &[u8]) -> Option<Vec<u8>> {
     if header[0] >> 4 == 4 {
         let length = u16::try_from(header.len() + payload.len()).ok()?;
@@ -102,8 +103,8 @@ fn packet_of(mut header: Vec<u8>, payload: &[u8]) -> Option<Vec<u8>> {
 pub(crate) struct Reassembly(VecDeque<(Key, Vec<u8>)>);
 
 impl Reassembly {
-    /// Returns a whole packet as it is, and with the last fragment of another one its whole packet. Drops a packet whose
-    /// fragments are out of order.
+    /// Returns an unfragmented packet as it is. For a fragment, returns the reassembled packet if this was its last
+    /// fragment, and `None` otherwise. Drops a packet whose fragments are out of order.
     pub(crate) fn add(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
         let Some(fragment) = Fragment::parse(bytes) else {
             return Some(bytes.to_vec());

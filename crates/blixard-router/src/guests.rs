@@ -32,9 +32,9 @@ const GATEWAY_MAC: &str = "fe:62:6c:78:00:01";
 pub(crate) struct Guests {
     router: Arc<Router>,
     subnet: Subnet,
-    /// One for each family that the kernel has.
+    /// The loopback address of each address family that the kernel has.
     loopbacks: Vec<IpAddr>,
-    /// Without a value, the next configuration replaces all rules.
+    /// `None` at the start and after a failed change. The next configuration then replaces all rules.
     ruleset: Option<Ruleset>,
     attached: BTreeMap<Ipv4Addr, Attached>,
     pub(crate) mesh: OwnedFd,
@@ -212,6 +212,7 @@ impl Guests {
 
     fn switch_on(&self, guest: &RoutedGuest, tap: &str) -> anyhow::Result<()> {
         let address = guest.address;
+        // A guest without a VM is a client, such as a laptop. Its device is a tun, which has no hardware address.
         if guest.vm.is_none() {
             return Ok(ip(&format!(
                 "link set {tap} up\nroute replace {address} dev {tap}\n"
@@ -263,7 +264,8 @@ impl Guests {
         let socket = UdpSocket::from_std(socket.into())?;
         let lease = dhcp::Lease::of(self.subnet, routed);
         tasks::spawn_in(&mut services, dhcp::serve(socket, lease));
-        // A guest would choose between two routers, and this one drops the addresses of the LAN.
+        // A guest with a card in a LAN gets no advertisements. It would have two IPv6 routers, and might send packets
+        // with its LAN address to this one, which drops them.
         if self.loopbacks.iter().any(IpAddr::is_ipv6) && !routed.has_lan {
             let socket = Socket::new(
                 Domain::IPV6,
@@ -306,7 +308,8 @@ fn prepare_namespace(subnet: Subnet, has_ipv6: bool) -> anyhow::Result<()> {
     }
     sysctl("ipv4/conf/default/proxy_arp", 1)?;
 
-    // Between two routers, these routes drop what would otherwise be refused.
+    // While the router process is being replaced, the devices `out` and `mesh` and their routes are gone. The blackhole
+    // routes then drop packets silently, where the kernel would otherwise answer with an error.
     let gateway = subnet.gateway();
     let mut commands = format!(
         "link set lo up

@@ -12,7 +12,8 @@ pub(crate) fn contains(address: IpAddr) -> io::Result<bool> {
     Ok(is_routed_to_host(address)? || list()?.contains(&address))
 }
 
-/// Asks the routes. They show new addresses and local routes, but not further addresses of a subnet.
+/// Returns true if the kernel would use an address as the source of packets to that same address. This finds new
+/// addresses and local routes, but misses the host's secondary addresses in a subnet.
 pub(crate) fn is_routed_to_host(address: IpAddr) -> io::Result<bool> {
     // Connecting a UDP socket sends nothing.
     let probe = sockets::new(address, Protocol::Udp)?;

@@ -27,7 +27,8 @@ pub fn create_device(address: Ipv4Addr) -> anyhow::Result<OwnedFd> {
         geteuid()
     );
     let configured = as_root("ip", "iproute2", &["-batch", "-"], &commands);
-    // This also removes a device that is only half configured.
+    // The device is opened even if `ip` has failed halfway. From then on it ends with the descriptor, so a
+    // half-configured device is removed.
     let device = nix::net::if_::if_nametoindex(&*name)
         .is_ok()
         .then(|| devices::create(&name, Kind::TunWithOffloads));
@@ -40,7 +41,7 @@ pub fn resolve_names(address: Ipv4Addr, gateway: Ipv4Addr) -> io::Result<()> {
     let name = device_name(address);
     let gateway = gateway.to_string();
     let domain = format!("~{DOMAIN}");
-    // This asks for no password where the service is missing.
+    // A query without root comes first, so that `sudo` asks for no password on a host without systemd-resolved.
     run("resolvectl", "systemd-resolved", &["dns", &name], "")?;
     for arguments in [["domain", &name, &domain], ["dns", &name, &gateway]] {
         as_root("resolvectl", "systemd-resolved", &arguments, "")?;

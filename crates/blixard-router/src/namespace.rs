@@ -44,6 +44,7 @@ pub(crate) fn enter(earlier: Option<BorrowedFd<'_>>) -> anyhow::Result<HostThrea
         None => unshare(UnshareFlags::NEWUSER).map_err(|error| refusal("user", &error))?,
     }
 
+    // This thread starts before the calling thread changes its network namespace, and so stays in that of the host.
     let (sender, queue) = mpsc::channel::<Work>();
     let host = std::thread::Builder::new().name("host".into());
     host.spawn(move || queue.into_iter().for_each(|work| work()))
@@ -72,7 +73,8 @@ fn refusal(kind: &str, error: &io::Error) -> anyhow::Error {
     anyhow::anyhow!("{kind} namespaces are not available ({error}): {advice}")
 }
 
-/// Lets child processes configure the namespace. It maps no user, so they do not count as root.
+/// Passes `CAP_NET_ADMIN` on to child processes, so that `ip` and `nft` can configure the namespace. The user namespace
+/// maps no user to root, so they would otherwise start without capabilities.
 fn pass_on_capability() -> io::Result<()> {
     let mut sets = thread::capabilities(None)?;
     sets.inheritable = CapabilitySet::NET_ADMIN;

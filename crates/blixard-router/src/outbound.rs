@@ -46,7 +46,8 @@ type Ends = (SocketAddr, SocketAddr);
 pub(crate) struct Outbound {
     router: Arc<Router>,
     device: Arc<AsyncFd<OwnedFd>>,
-    /// Connections that are being opened, each with the receiver of the guest's stream once the host has connected.
+    /// Connections that are being opened. The value is `None` while the host connects. Then it is the channel on which
+    /// `accept` hands over the guest's stream.
     opening: Mutex<HashMap<Ends, Option<oneshot::Sender<TcpStream>>>>,
     /// Id of the next packet to a guest, by which the guest joins its fragments.
     next_id: AtomicU16,
@@ -249,7 +250,8 @@ pub(crate) async fn serve_udp(listener: UdpSocket, router: Arc<Router>, guest: G
         };
         relay::send(&outside, &datagram);
 
-        // The list is cleaned before it grows.
+        // Ended flows are removed only when the map is full. It then gets room for as many flows again, so that this is
+        // rare.
         if flows.len() == flows.capacity() {
             flows.retain(|_, flow| flow.strong_count() > 0);
             flows.reserve(flows.len());
@@ -315,7 +317,8 @@ impl HostPorts {
         }
 
         let socket = sockets::connected_udp(socket, to)?;
-        // With this option from the start, the kernel could choose a port that another guest has.
+        // `SO_REUSEPORT` is set only after the socket has its port. If it were set before, the kernel could choose a
+        // port that another guest has.
         SockRef::from(&socket).set_reuse_port(true)?;
         let port = Arc::new(socket.local_addr()?.port());
         if self.0.len() == self.0.capacity() {

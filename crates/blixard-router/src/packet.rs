@@ -60,7 +60,7 @@ impl<'a> Packet<'a> {
         }
     }
 
-    /// Returns TCP or UDP, or none for other protocols.
+    /// Returns TCP or UDP, or `None` for other protocols.
     pub fn protocol(&self) -> Option<Protocol> {
         match self.protocol {
             TCP => Some(Protocol::Tcp),

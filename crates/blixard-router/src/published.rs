@@ -21,8 +21,9 @@ use crate::relay::{self, UDP_IDLE};
 use crate::router::Router;
 use crate::sockets;
 
-/// The /16 in which each node has the address of its number. Two nodes that used one source address for a guest would
-/// sooner or later choose the same port. The range is reserved for benchmarks, so no real client has it.
+/// Range of the source addresses that a guest sees when it may not see the client's own. Each node uses the address in
+/// this /16 that ends with its number: two nodes with the same source address would sooner or later choose the same
+/// port. The range is reserved for benchmarks, so no real client has it.
 pub(crate) const NODES_IN_GUEST: Ipv4Addr = Ipv4Addr::new(198, 19, 0, 0);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle time after which a tunnel's guest is probed, and the time between probes. A killed guest sends no reset.
@@ -33,10 +34,11 @@ const TUNNEL_PROBE: Duration = Duration::from_secs(1);
 pub(crate) struct Listeners(BTreeMap<ListenedPort, JoinHandle<()>>);
 
 impl Listeners {
-    /// Closes all ports but these, whose connections stay open. Returns those that need a socket. Blocks.
+    /// Stops listening on all ports that are not in `wanted`. Established TCP connections stay open. Returns the wanted
+    /// ports that have no socket yet. Blocks.
     pub(crate) fn retain(&mut self, wanted: &[ListenedPort]) -> Vec<ListenedPort> {
         for (_, task) in self.0.extract_if(.., |port, _| !wanted.contains(port)) {
-            // The node may bind the same port next.
+            // Waits until the task has closed its socket, because the node may bind the same port next.
             task.abort();
             let _ = tokio::runtime::Handle::current().block_on(task);
         }
@@ -121,7 +123,7 @@ async fn serve_tcp(listener: TcpListener, router: Arc<Router>, listened: Listene
     let guest = guest_end(listened);
     loop {
         let (client, address) = sockets::accept(&listener).await;
-        // Each failure resets the client.
+        // With a linger time of zero, dropping the socket after any failure sends the client a reset.
         let _ = SockRef::from(&client).set_linger(Some(Duration::ZERO));
         let Ok(permit) = slots.clone().try_acquire_owned() else {
             continue;

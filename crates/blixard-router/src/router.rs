@@ -32,8 +32,10 @@ pub(crate) struct Router {
 pub(crate) struct Guest {
     pub(crate) address: Ipv4Addr,
     pub(crate) tap: Arc<str>,
-    /// The sender ends with the tap.
+    /// The guest's outbound rule. The channel closes when the tap goes down, which tells tasks that the guest has
+    /// ended.
     pub(crate) rule: watch::Receiver<Outbound>,
+    /// One permit for each socket of the host that the guest may use.
     pub(crate) sockets: Arc<Semaphore>,
 }
 

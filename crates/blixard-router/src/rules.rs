@@ -7,8 +7,9 @@ use blixard_core::{Grant, Protocol, RoutedGuest, Subnet};
 use crate::advertisements::prefix;
 use crate::outbound::PROXY_PORT;
 
-/// Mark of packets for the router's own sockets, and of those for other hosts whatever their destination.
+/// Firewall mark, and number of the routing table, for packets that go to the router's own sockets.
 pub(crate) const LOCAL_MARK: u32 = 1;
+/// The same for packets that go to the device `mesh`, and so to other hosts, whatever their destination address.
 pub(crate) const MESH_MARK: u32 = 2;
 /// Connections that one guest may open in a second, to the outside and to other guests.
 const CONNECTIONS_PER_S_MAX: u32 = 5000;
@@ -18,7 +19,8 @@ const ADDRESSES_MAX: u32 = 16;
 const CLIENT_PORTS_FROM: u16 = 32768;
 /// Addresses that one script adds to a set.
 const ELEMENTS_PER_SCRIPT: usize = 512;
-/// Each guest has one chain of each kind, and a map of that name leads to it.
+/// Kinds of chains. Each guest has one of each: `check` verifies the source of its packets, `steer` chooses their way,
+/// and `admit` filters packets to the guest. A map with the name of the kind leads from a tap to its chain.
 const KINDS: [&str; 3] = ["check", "steer", "admit"];
 const FIRST_SYN: &str = "tcp flags & (syn|ack) == syn";
 const NO_FIRST_SYN: &str = "tcp flags & (syn|ack) != syn";
@@ -159,7 +161,8 @@ impl Chains {
                 scripts.push(self.admit(&format!("ip saddr @{set} {what} accept")));
             }
         }
-        // The guest's own connections survive when the kernel has forgotten them. These segments cannot open a connection.
+        // Lets replies to the guest's own connections pass even if connection tracking has no entry for them. That is
+        // safe, because only a first SYN can open a connection.
         scripts.push(self.admit(&format!(
             "tcp dport >= {CLIENT_PORTS_FROM} {NO_FIRST_SYN} accept"
         )));
@@ -234,7 +237,8 @@ impl Chains {
     }
 }
 
-/// Returns a rule for the packets from a guest's remote ports of one protocol, or nothing if it has none.
+/// Returns a rule for the packets from a guest's remote ports of one protocol, or an empty string if it has none.
+/// Remote ports are those that other nodes may publish.
 fn from_remote_ports(guest: &RoutedGuest, protocol: Protocol, action: &str) -> String {
     let ports = list(
         guest

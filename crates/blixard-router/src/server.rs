@@ -133,7 +133,8 @@ fn prepare_process(arguments: &[OsString]) -> anyhow::Result<(Subnet, File, usiz
         anyhow::bail!("it needs a folder and a subnet")
     };
     let subnet = serde_json::from_slice(subnet.as_encoded_bytes()).context("read the subnet")?;
-    // Addresses of sockets are short, but the path of a data directory may be long.
+    // The sockets are bound by relative paths: the address of a Unix socket has a short limit, and the path of a data
+    // directory may be longer.
     std::env::set_current_dir(folder).context("enter its folder")?;
     nix::unistd::setsid().context("leave the node's session")?;
     nix::sys::prctl::set_no_new_privs()?;

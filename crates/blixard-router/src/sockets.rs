@@ -37,7 +37,7 @@ pub(crate) fn transparent(
         SocketAddr::V4(_) => socket.set_ip_transparent_v4(true)?,
         SocketAddr::V6(_) => socket.set_ip_transparent_v6(true)?,
     }
-    // With this option, the kernel could give two UDP sockets the same free port.
+    // Only for a fixed port: with `SO_REUSEADDR` and port 0, the kernel could give two UDP sockets the same port.
     socket.set_reuse_address(address.port() != 0)?;
     socket.bind_device(device.map(str::as_bytes))?;
     socket.bind(&address.into())?;

@@ -49,7 +49,7 @@ impl Verdict {
     }
 }
 
-/// Returns the answer to a query, or none if each resolver fails or refuses.
+/// Returns the answer to a query, or `None` if each resolver fails or refuses.
 pub(super) async fn ask(
     router: &Arc<Router>,
     resolvers: &[Resolver],
@@ -59,6 +59,7 @@ pub(super) async fn ask(
     let mut unasked = resolvers.iter().cloned().enumerate();
     let mut tries = JoinSet::new();
     let mut waiting = BTreeSet::new();
+    // The negative answer of the earliest resolver so far, with that resolver's position in the list.
     let mut missing: Option<(usize, Vec<u8>)> = None;
     loop {
         if missing.is_none()
@@ -119,6 +120,7 @@ async fn ask_one(
     let mut answer = vec![0; UDP_ANSWER_BYTES_MAX];
     loop {
         let length = socket.recv(&mut answer).await?;
+        // The first two bytes are the id of the query.
         if answer[..length].starts_with(&query[..2]) {
             answer.truncate(length);
             return Ok(answer);

@@ -4,7 +4,8 @@
 
 use std::time::Duration;
 
-/// Lateness from which packets are dropped, unless two round trips are longer. A repeated packet is late by less.
+/// Lateness from which packets are dropped, unless two round trips are longer. A packet that QUIC has only
+/// retransmitted is less late than that.
 const LATE_MS_MIN: u32 = 100;
 /// Time after which the shortest delay is measured anew: clocks drift, and paths change.
 const BASE_PERIOD_MS: u32 = 30_000;
@@ -41,7 +42,8 @@ pub struct Dropper {
 }
 
 impl Dropper {
-    /// Returns true for one packet in each interval in which all are late. So the burst after a loss passes.
+    /// Returns true if this packet is to be dropped. That happens once for each whole interval of `limit_ms` in which
+    /// all packets were late. So the short burst of late packets after a retransmission causes no drop.
     pub fn drops(
         &mut self,
         lateness_ms: u32,
