@@ -91,7 +91,7 @@ impl PeerBytes {
     }
 }
 
-/// Sources on its own node in which a fetch finds content.
+/// Label values of `reused_bytes`: a fetch found the content in another image on this node, or the content is zeros.
 pub const REUSED: [&str; 2] = ["image", "zeros"];
 
 /// Metrics of one node.

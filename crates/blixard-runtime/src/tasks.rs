@@ -34,8 +34,8 @@ impl Drop for TaskGuard {
     }
 }
 
-/// Starts a task like `tokio::spawn`, which compiles some hundred functions for each type of future. Behind a pointer,
-/// all tasks with the same result share these functions.
+/// Starts a task like `tokio::spawn`, but boxes the future to save compile time. `tokio::spawn` instantiates some
+/// hundred functions for each type of future. Boxed futures with the same output type share these functions.
 #[doc(hidden)]
 pub fn spawn<T: Send + 'static>(task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     tokio::spawn(task.boxed())
@@ -62,15 +62,15 @@ pub fn bulk() -> Handle {
     started(&RUNTIME, BULK_THREAD)
 }
 
-/// Returns the runtime for the connections and requests of a busy node beyond the first few. It has one thread per
-/// processor, and they start at the first call.
+/// Returns the runtime to which a busy node moves further connections and requests, once the caller's runtime has a
+/// few. It has one thread per CPU. The threads start at the first call.
 #[doc(hidden)]
 pub fn overflow() -> Handle {
     static RUNTIME: Mutex<Option<Runtime>> = Mutex::new(None);
     started(&RUNTIME, OVERFLOW_THREAD)
 }
 
-/// Starts a runtime unless it runs. Returns that of the caller if it cannot.
+/// Returns the runtime, and starts it at the first call. Returns the caller's runtime if the threads cannot be started.
 fn started(runtime: &Mutex<Option<Runtime>>, name: &str) -> Handle {
     let mut runtime = runtime.lock();
     if runtime.is_none() {
@@ -115,8 +115,8 @@ pub async fn blocking<T: Send + 'static>(
     Ok(*value.expect("the work returns a value of this type"))
 }
 
-/// Starts blocking work of any type. tokio compiles some hundred functions for each type that it runs, and so does that
-/// only once here.
+/// Starts blocking work. It is not generic, so the hundreds of functions that tokio instantiates for each type of
+/// closure are compiled only once.
 fn spawn_boxed(work: Box<dyn FnOnce() -> BoxedValue + Send>) -> JoinHandle<BoxedValue> {
     tokio::task::spawn_blocking(work)
 }
