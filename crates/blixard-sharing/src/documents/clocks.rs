@@ -96,8 +96,8 @@ impl Documents {
     }
 
     /// Returns all entries of a document. When this node's clock is known to be right, entries that are dated too far
-    /// ahead are corrected first. The caller holds `value_lock` for itself, so that no value is written at the same
-    /// time.
+    /// ahead are corrected first. The caller holds the write lock of `value_lock`, so that no value is written at the
+    /// same time.
     pub(super) async fn redated_entries_of(&self, space: &Space) -> anyhow::Result<Vec<Entry>> {
         let now = clock::now();
         if let Some(left) = self.read_backup(space)? {
@@ -120,7 +120,8 @@ impl Documents {
     /// Corrects the times of entries that this node wrote while its clock was ahead. Drops those whose key another node
     /// has written as well, because all other members have that node's value.
     async fn redate_entries(&self, space: &Space, now: UnixMs) -> anyhow::Result<()> {
-        // An empty sharing state would close all joined documents.
+        // The document is empty for a moment below. If it is the sharing state, `refresh_sharing` would then close all
+        // joined documents, so this lock keeps that function out.
         let _opening = self.inner.opening.lock().await;
         let _lock = self.inner.writing.lock().await;
         let all = self.signed_entries(space).await?;
@@ -160,9 +161,11 @@ impl Documents {
         }
     }
 
-    /// Restores the entries of a document from the backup, with a corrected time where needed. Entries that are in the
-    /// document already stay. `has_latest` means that this node has written nothing since then. Its own entries in the
-    /// document are then earlier ones that another member has sent, and are replaced.
+    /// Restores the entries of a document from the backup, with a corrected time where needed. An entry with a
+    /// corrected time is written only if the document has no entry for its key.
+    ///
+    /// `has_latest` means that this node has written nothing since it made the backup. An entry of this node in the
+    /// document is then an earlier one that another member has sent back, and is replaced too.
     pub(super) async fn restore_entries(
         &self,
         space: &Space,

@@ -18,8 +18,9 @@ const REMEMBERED_MAX: usize = 10_000;
 pub(super) struct Deletions(BTreeMap<RecordIdentifier, SignedEntry>);
 
 impl Deletions {
-    /// Replaces older values with their deletions among entries that were read. Returns these deletions, which the
-    /// store lacks.
+    /// Takes entries that were just read from the store. Remembers the deletions among them, and replaces each value
+    /// that is older than a remembered deletion with that deletion. Returns the deletions that it has put back: the
+    /// caller must store them again.
     pub(super) fn restore(&mut self, entries: &mut [SignedEntry]) -> Vec<SignedEntry> {
         let mut undone = Vec::new();
         for entry in entries {

@@ -23,7 +23,8 @@ impl Documents {
     }
 
     async fn check_store(&self) -> anyhow::Result<()> {
-        // The store has no authors. It looks for one in a write transaction, which is what a failed store refuses.
+        // The result does not matter: the store has no authors. `export_author` opens a write transaction, which a
+        // failed store refuses.
         self.inner
             .store
             .export_author(self.inner.author.id())

@@ -98,7 +98,7 @@ struct Compared {
     theirs: Sums,
     /// Times of the other cluster's entries in buckets that differ, by entry identifier.
     stamps: BTreeMap<Vec<u8>, u64>,
-    /// True when all of these entries were taken.
+    /// False when some of the other cluster's entries were left out because of `ENTRIES_MAX`.
     is_whole: bool,
 }
 
@@ -166,6 +166,8 @@ impl Documents {
     /// Follows one document until its task is aborted.
     async fn follow(&self, link: &Link) {
         let mut failures = 0;
+        // Hash of the other side's checksums in its last answer. With `Some`, the other node holds the next request
+        // until its document changes. With `None`, it answers at once.
         let mut seen = None;
         let mut pause = Duration::ZERO;
         loop {
@@ -282,6 +284,7 @@ impl Documents {
                     .await?;
                 let ask = Ask::Compare {
                     sums: sums(&[]),
+                    // Skips all entries: it only matters whether the node answers.
                     skip: u32::MAX,
                     seen: None,
                 };
@@ -487,8 +490,8 @@ impl Documents {
     }
 }
 
-/// Waits for as long as this node has worked on an answer. Otherwise a cluster that always has more entries could keep
-/// it busy.
+/// Sleeps for as long as this node has worked on an answer since `began`, within limits. Otherwise a cluster that
+/// always has more entries could keep this node busy.
 async fn rest(began: Instant) {
     sleep(began.elapsed().clamp(BATCH_TIME, REST_MAX)).await;
 }

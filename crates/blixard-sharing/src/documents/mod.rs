@@ -136,9 +136,11 @@ struct Inner {
     sharing_state: watch::Sender<SharingState>,
     /// Held while documents are opened and closed according to the sharing state.
     opening: tokio::sync::Mutex<()>,
+    /// Joined documents that this node follows, each with its connection to the other cluster.
     links: Mutex<BTreeMap<DocumentName, Arc<Link>>>,
     /// One lock per ticket: entries that are written with the same ticket are stored one after the other.
     ticket_locks: Mutex<BTreeMap<ShareId, TicketLock>>,
+    /// Limits the requests of ticket holders that are answered at the same time.
     answering: Semaphore,
     /// Held while a request that waits for a change reads its document. All of them wake at a change, and each needs
     /// memory for all entries.
@@ -149,6 +151,7 @@ struct Inner {
     /// Number of changes of each document since this node started.
     change_counts: Mutex<BTreeMap<NamespaceId, u64>>,
     pending_changes: Mutex<PendingChanges>,
+    /// Wakes the loop of `sync_entries.rs` when `pending_changes` has something new.
     wake: Notify,
     /// Signalled when a write has failed: the store may have failed permanently.
     write_failed: Notify,
@@ -158,7 +161,7 @@ struct Inner {
     metrics: Arc<Metrics>,
 }
 
-/// Documents that are open.
+/// Documents that are open. A `Space` is a document as iroh-docs knows it: a namespace.
 #[derive(Clone, Default)]
 struct Spaces {
     index: Option<Space>,

@@ -75,8 +75,8 @@ fn record<T: DeserializeOwned>(value: &[u8]) -> Option<T> {
     serde_json::from_slice(value).ok()
 }
 
-/// Returns the share whose record is replaced by a new one. That is none below the limit, and otherwise the share that
-/// expired first.
+/// Returns the share to delete to make room for a new one: `None` below `SHARES_MAX`, and otherwise the share that
+/// expired first. Fails if the limit is reached and no share has expired.
 fn replaced_share(
     shares: &BTreeMap<ShareId, DocumentShare>,
     now: UnixMs,
@@ -289,7 +289,8 @@ impl Documents {
         }
         self.open_listed().await?;
         self.refresh_sharing().await?;
-        // The entry of a joined document arrives before its record.
+        // An entry arrives before its value, which is the record with the ticket. So this name may belong to a joined
+        // document that is not open yet.
         let mut sharing_state = self.inner.sharing_state.subscribe();
         if timeout_at(
             until,

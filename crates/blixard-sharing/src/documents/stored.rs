@@ -58,7 +58,7 @@ pub(crate) fn stored_key(key: &str) -> Vec<u8> {
     [key.as_bytes(), &[KEY_END]].concat()
 }
 
-/// Decodes a key of the store. Returns `None` when it is not valid, since another member wrote it.
+/// Decodes a key of the store. Another member may have written any bytes, so this returns `None` for an invalid key.
 pub(crate) fn read_stored_key(stored: &[u8]) -> Option<DocumentKey> {
     let (end, key) = stored.split_last()?;
     if *end != KEY_END {
@@ -105,8 +105,8 @@ impl Entry {
         self.bytes == 0
     }
 
-    /// Returns the time of writing by the author's clock. It is later than that when the entry replaced one from a
-    /// clock that was ahead.
+    /// Returns the time of writing by the author's clock. If the entry replaced one that was dated ahead, the result is
+    /// just after that entry's time instead.
     pub fn written_at(&self) -> UnixMs {
         UnixMs(self.stamp_us / US_IN_MS)
     }

@@ -112,6 +112,8 @@ impl Documents {
         loop {
             let DocumentPeers { secret, members } = document_peers.borrow_and_update().clone();
             let pending = std::mem::take(&mut *self.pending());
+            // Documents have to be opened while the index is not open, and again whenever it has changed: it may list
+            // new ones.
             is_opened &= self
                 .index()
                 .is_some_and(|index| !pending.changed.contains_key(&index));

@@ -27,7 +27,7 @@ const SCAN_EVERY: Duration = Duration::from_secs(60);
 /// Shortest time between two scans of all documents, for each of their entries. Meanwhile only documents that change
 /// are scanned, and unused values stay on the disk.
 const FULL_PAUSE_PER_ENTRY: Duration = Duration::from_millis(1);
-/// Limit of that time.
+/// Upper limit of the pause that `FULL_PAUSE_PER_ENTRY` gives.
 const FULL_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Limit on the total size of the fetched values of a document from another cluster: every member stores them.
 pub(super) const FOLLOWED_BYTES_MAX: u64 = 256 << 20;

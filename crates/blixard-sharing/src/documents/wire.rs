@@ -116,6 +116,7 @@ fn is_whole(entry: &SignedEntry) -> bool {
     entry.entry().id().as_ref().len() >= ENTRY_ID_BYTES_MIN
 }
 
+/// Checks that there is exactly one checksum for each bucket.
 fn is_all(sums: &Sums) -> bool {
     sums.len() == BUCKETS * SUM_BYTES
 }

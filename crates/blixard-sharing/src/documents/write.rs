@@ -10,8 +10,8 @@ use super::stored::{Entry, Space, next_stamp, stored_key};
 use super::{DOCUMENTS_MAX, DocumentError, DocumentSize, Documents, KEYS_MAX, VALUE_BYTES_MAX};
 use blixard_runtime::clock;
 
-/// Limit on insertions of one entry. Until a deletion has been read once, an older value from another member replaces
-/// it: see [`super::deletions`].
+/// Most attempts to insert one entry. A deletion may need several: until it has been read once, an older value from
+/// another member can replace it. See [`super::deletions`].
 const WRITE_ATTEMPTS: usize = 8;
 
 impl Documents {
@@ -158,12 +158,14 @@ impl Documents {
                     .store
                     .insert_remote(space.id, entry.clone(), own, ContentStatus::Complete)
                     .await;
-                // A later attempt is refused when the store has got the entry back in the meantime.
+                // Only an error of the first attempt counts. The store refuses a later attempt if it has got the same
+                // entry back in the meantime.
                 if attempt == 1 {
                     inserted?;
                 }
                 inner.store.flush_store().await?;
-                // A read by another task may have flushed the entry first, and received the error.
+                // A successful flush does not prove that the entry is stored: another task's read may have flushed it
+                // first, and received the error. So the entry is read back.
                 if self
                     .written(space, key)
                     .await?
