@@ -42,7 +42,8 @@ const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Longest wait for a leader to accept the new record of a member. After that, the member gets the list of members
 /// anyway.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest wait for the answer of a process that has replaced the caller's. A hello waits 5 s.
+/// Longest wait for an answer from the newer process that has replaced the caller under the same key. It is below the 5
+/// s for which the caller waits for the answer to its own request.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(4);
 /// Wait between two questions to that process.
 const SUCCESSOR_RETRY_WAIT: Duration = Duration::from_millis(100);
@@ -71,7 +72,8 @@ pub(crate) struct JoinRequest {
     pub(crate) is_rehearsal: bool,
 }
 
-/// Label of a rehearsal by which a new node looks for a number. Members of earlier releases ignore it.
+/// Label by which a new node marks a rehearsal that only tests whether a node number is free. Members of earlier
+/// releases ignore the label.
 pub(crate) const CHOOSING_LABEL: &str = "choosing-number";
 
 impl JoinRequest {
@@ -172,8 +174,8 @@ pub(crate) fn last_key_conflict(member: EndpointId) -> Option<(KeyConflict, Dura
         .map(|(conflict, at)| (conflict.clone(), at.elapsed()))
 }
 
-/// Returns the number of the process that answers for a member's key. `incarnation` is the number of the caller's
-/// process, which is not the last known one.
+/// Returns the incarnation of the process that answers for a member's key, or `None` if no process answers.
+/// `incarnation` is that of the calling process, and differs from the last one that this node knows.
 async fn running_process(
     raft: &Raft,
     transport: &Transport,
@@ -186,8 +188,9 @@ async fn running_process(
         return raft.process_of(caller).await;
     }
 
-    // A process that returns after another one has replaced it was not restarted, so its successor probably runs. A
-    // slow answer must not make the successor lose its guests.
+    // This node knew the calling process before another process replaced it. So this is no restart, and the successor
+    // probably still runs. The wait is longer here: if a slow answer let the caller in, the successor would lose its
+    // guests.
     let answer = async {
         loop {
             if let Some(process) = raft.process_of(caller).await {
@@ -222,6 +225,8 @@ async fn decide(
             .node_of(&caller)
             .is_some_and(|node| node.id == request.node.id)
     });
+    // A member calls from another process than the last known one. Either it has restarted, or two processes use its
+    // key. In the second case, another process answers for the key, and the caller is refused.
     if is_member && !request.is_rehearsal && !transport.is_met(caller, request.incarnation) {
         let running = running_process(raft, transport, caller, request.incarnation).await;
         if running.is_some_and(|process| process != request.incarnation) {
@@ -299,6 +304,7 @@ async fn decide(
             request.node.id
         ));
     }
+    // The state keeps only the highest removed number, so all numbers up to that one count as used.
     let was_used = raft.read(|state| Some(request.node.id) <= state.last_removed);
     if was_used && request.is_rehearsal && request.node.labels.contains_key(CHOOSING_LABEL) {
         // Events, logs and users would take a new node with this number for the removed one.

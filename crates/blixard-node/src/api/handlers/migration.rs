@@ -26,7 +26,7 @@ use crate::api::services::outage::Source;
 use crate::api::services::vm_lookup;
 use crate::api::state::Server;
 
-/// Pause of a live migration between neighbours, and the round trips that it adds between distant nodes.
+/// Terms of the estimate for a live migration's pause: a fixed time, plus this many round trips between the two nodes.
 const PAUSE_MS_MIN: u64 = 150;
 const PAUSE_ROUND_TRIPS: u64 = 5;
 const PROGRESS_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -120,7 +120,8 @@ pub(crate) async fn begin(
     Ok(Json(plan))
 }
 
-/// Chooses the new node of a VM. Nodes try their routers only once a VM needs one, so this waits for their reports.
+/// Chooses the new node of a VM among the reachable nodes (`open`). Nodes test whether they can run a router only once
+/// a VM needs a router. So if no node fits, this waits for the missing reports of that test.
 async fn target(
     server: &Server,
     vm: &Vm,
@@ -270,7 +271,8 @@ pub(crate) async fn cancel(
         .map(|_| Json(()))
 }
 
-/// Answers from this node's state, so that the status of a cluster without a leader has it too.
+/// Lists the cordons from the local state, without a read barrier, so that the status of a cluster shows them even
+/// without a leader.
 pub(crate) async fn cordons(State(server): State<Server>) -> Json<Vec<CordonView>> {
     Json(server.inner.raft.read(|state| {
         let cordons = state.moves.cordons.iter();

@@ -254,7 +254,8 @@ pub(crate) async fn tunnel(
         .inner
         .raft
         .read(|state| state.network.clients().get(&key).copied());
-    // Routers admit a client by its recorded grants, and only the leader removes one that has ended.
+    // Routers admit a client by all its recorded grants, including expired grants that the leader has not removed yet.
+    // So the tunnel is refused while those grants would give the client more than its current rights.
     let recorded = server
         .inner
         .raft

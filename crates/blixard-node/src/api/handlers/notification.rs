@@ -58,8 +58,9 @@ pub(crate) async fn remove(
     Ok(Json(()))
 }
 
-/// Sends a test message from the leader, which also sends the notifications. While a slow server has not answered, the
-/// outcome is unknown, and a repeated request waits for the same message.
+/// Sends a test message from the leader, which also sends the notifications. If the recipient's server is slow, the
+/// response says that the test continues. A repeated request then waits for the same message instead of sending
+/// another.
 pub(crate) async fn test(
     State(server): State<Server>,
     Path(name): Path<RecipientName>,

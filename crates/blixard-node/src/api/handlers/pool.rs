@@ -69,6 +69,7 @@ pub(crate) async fn put(
     if let Some(known) = known {
         pool = known;
     } else {
+        // If this node still has files in an earlier pool at this path, the new pool takes that pool's id.
         let own = reattach(&server, &pool.definition, None).await?;
         pool.id = own.unwrap_or(pool.id);
         let space = create_folder(&server, &pool).await?;
@@ -119,7 +120,8 @@ async fn examine_folder(
     Ok(())
 }
 
-/// Removes the record of a failed pool whose folder is now at the path of a request. The request then adds it anew.
+/// Handles a failed pool whose file system has been mounted at another path. If the folder of the pool is found at the
+/// path in `wanted`, removes the old record, so that the caller can add the pool again with the new path.
 async fn leave_old_mount_point(server: &Server, wanted: &PoolDefinition) -> Result<(), Fault> {
     let node = wanted.node;
     let raft = &server.inner.raft;
@@ -129,7 +131,8 @@ async fn leave_old_mount_point(server: &Server, wanted: &PoolDefinition) -> Resu
     if old.definition.path == wanted.path || old.status.problem.is_none() {
         return Ok(());
     }
-    // Any other refusal must come before the removal.
+    // The new definition must be checked before the old record is removed. The check uses a stand-in name, because the
+    // old record still has the real name.
     let mut renamed = wanted.clone();
     renamed.name = old.id.to_string().parse().map_err(Fault::bad_request)?;
     raft.read(|state| state.check_pool(&renamed).map(drop))?;
@@ -144,7 +147,8 @@ async fn leave_old_mount_point(server: &Server, wanted: &PoolDefinition) -> Resu
     Ok(())
 }
 
-/// Returns the id of a pool at the path of a definition in which this node has files, and lets its links lead there.
+/// Looks below the path of `definition` for a pool in which this node has files, and points the symlinks of those files
+/// there. Returns the id of that pool. `present` is the pool's id in the cluster, if it has one.
 async fn reattach(
     server: &Server,
     definition: &PoolDefinition,

@@ -11,7 +11,8 @@ use crate::api::messages::request::{Freshness, Path, RequestContext};
 use crate::api::messages::response::{EncodedJson, Json};
 use crate::api::state::Server;
 
-/// Returns the definition of a project. The state has that of `default` only while it has a quota.
+/// Returns the definition of a project. The state stores a definition of the project `default` only while that project
+/// has a quota. Otherwise, this returns a definition without limits.
 fn definition(state: &blixard_core::State, name: &ProjectName) -> Result<Project, Rejection> {
     state.check_project(name)?;
     Ok(state.teams.projects.get(name).cloned().unwrap_or_else(|| {

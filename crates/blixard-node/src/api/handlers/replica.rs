@@ -35,7 +35,8 @@ pub(crate) async fn of_volume(
     Ok(Json(replicas(&server, group).await))
 }
 
-/// Asks the node of a group, which also knows what its replicas lack. Without an answer, it uses those of the replicas.
+/// Returns the status of the replicas of a disk group. Prefers the answer of the node that has the disks themselves,
+/// which also knows what each replica lacks. If that node gives none, uses the answers of the replicas' nodes.
 pub(crate) async fn replicas(server: &Server, id: DiskId) -> Vec<ReplicaView> {
     let found = server.inner.raft.read(|state| {
         let group = state.disk_group(id)?;

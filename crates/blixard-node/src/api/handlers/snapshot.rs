@@ -182,7 +182,8 @@ pub(crate) struct DiskQuery {
     image: Option<ImageName>,
 }
 
-/// Checks that a client will add the differences of a VM's own disk to the right image.
+/// Checks that the image which the client expects is the base of the exported disk. An export has only the parts that
+/// differ from the base, so another image would give a corrupt disk.
 fn check_image(
     state: &blixard_core::State,
     vm: &Vm,

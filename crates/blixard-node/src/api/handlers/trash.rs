@@ -41,7 +41,8 @@ pub(crate) async fn list(
     Ok(Json(gather_for(&server, &access, None).await))
 }
 
-/// Returns the entries that a caller sees. With a name or an id, it may be one of any of the caller's projects.
+/// Returns the trash entries that the caller may see. If the request names an entry or disk (`named`), these are the
+/// entries of all of the caller's projects. Otherwise, they are those of the projects that the request lists.
 pub(super) async fn gather_for(server: &Server, access: &Access, named: Option<&str>) -> TrashView {
     let mut view = gather(server).await;
     view.entries.retain(|entry| {
@@ -136,7 +137,7 @@ pub(crate) async fn empty(
     Ok(Json(view))
 }
 
-/// Has the nodes of some entries delete the selected disks of them.
+/// Deletes the selected disks of these entries, with one request to each node that holds any.
 async fn delete(
     server: &Server,
     entries: &[TrashEntry],
@@ -265,7 +266,9 @@ fn exists(server: &Server, disk: DiskId) -> bool {
     server.inner.raft.read(|state| state.original_of(disk)) != Original::Deleted
 }
 
-/// Restores the entry among these that a request means.
+/// Restores the entry of `view` that the request names. If the VM or volume still exists and the request has no new
+/// name, the entry replaces its disks. Otherwise, the restore creates a VM or volume. An unconfirmed request only gets
+/// a description of the restore.
 pub(super) async fn restore_from(
     server: &Server,
     context: RequestContext,
@@ -306,6 +309,8 @@ pub(super) async fn restore_from(
         restoration.from = raft.read(|state| state.node_of_disk(disk));
         silent_node = check_present_node(server, &restoration).await?;
 
+        // If the present disk is out of reach, a replica may be newer than the entry. A user who names the entry by its
+        // id skips that check.
         let is_lost = silent_node.is_some() || restoration.from.is_none();
         if is_lost && request.entry != entry.id.to_string() {
             let stamps = Vec::from_iter(entry.disks.iter().filter_map(|disk| disk.stamp.clone()));
@@ -371,7 +376,8 @@ fn choose<'a>(
             .filter_map(|entry| Some((entry, meant(entry, text)?.id)))
     };
     let (_, disk) = matching().next_back()?;
-    // A replica of a stopped VM is younger than its disk, and may lack snapshots.
+    // For a deleted VM or volume, the entry of the disk itself comes first. A replica of a stopped VM can have a later
+    // time than the disk, and yet lack snapshots.
     let is_deleted = !exists(disk);
     matching()
         .filter(|(_, own)| *own == disk)
@@ -423,7 +429,8 @@ async fn check_replicas(
         .map_err(|reason| TrashFault::CannotBeRestored { reason }.into())
 }
 
-/// Turns the owner of a disk that a restore or an update has replaced into another VM, because its own still exists.
+/// Prepares `owner` to become a second VM, because the original VM still exists. This is allowed only for a VM's disk
+/// that a restore or an update has replaced, and only from feature level 5 on.
 fn make_copy(
     state: &blixard_core::State,
     owner: &mut DiskOwner,
@@ -515,7 +522,8 @@ fn adapt(
         state.target(&policy.target).is_err()
             || state.check_target_in(project, &policy.target).is_err()
     });
-    // An updated container has kept its ports and addresses.
+    // Drops the ports and addresses that another VM has now. For example, an updated container still has those of the
+    // entry with its old disk.
     for other in state.vms.values() {
         let is_beside = other.placement.is_some_and(|at| at.node == entry.node);
         let theirs = state.definition(other);
@@ -527,7 +535,7 @@ fn adapt(
             });
         }
     }
-    // The entry keeps this secret, which does not belong in the log.
+    // The login secret stays in the trash entry, and must not be copied into the Raft log.
     vm.login = None;
     Ok(())
 }
@@ -565,7 +573,8 @@ fn last_restore(
         }) if access.may_use(ProjectName::of_name(of.as_str())) => Some((of, (*node)?, *at)),
         _ => None,
     });
-    // A request that names an id gets the last restore of all.
+    // Takes the latest restore with the wanted name. If none has that name, as when the request names an id, takes the
+    // latest restore of all.
     let (name, node, at) = restores.max_by_key(|(of, ..)| of.as_str() == wanted)?;
     let disk = match name.vm() {
         Some(vm) => DiskId::of_vm(state.vm_named(vm)?.id),
@@ -578,7 +587,7 @@ fn last_restore(
     ))
 }
 
-/// Waits for a moment while a node has files to move.
+/// Waits while `is_due` says that a node still has files to move, for at most `RESTORE_WAIT_MAX`.
 async fn wait_while(server: &Server, is_due: impl Fn(&blixard_core::State) -> bool) {
     let moved = async {
         while server.inner.raft.read(&is_due) {

@@ -178,7 +178,7 @@ pub(crate) async fn begin_detach(
     server.change(context, change).await.map(drop)
 }
 
-/// Asks the guest of a volume, so that its user learns at once of a detachment that would wait.
+/// Fails if the guest has the volume mounted. The user thus learns at once that the detachment would have to wait.
 async fn check_unmounted(
     server: &Server,
     client: EndpointId,

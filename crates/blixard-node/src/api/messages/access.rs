@@ -13,7 +13,7 @@ use http::request::Parts;
 /// Projects that a request has chosen by its header.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Choice {
-    /// It has no header. Its client may be of a release that refuses names with a project.
+    /// The request has no header. Its client may be of an old release, which cannot parse names that include a project.
     Unaware,
     All,
     One(ProjectName),
@@ -62,12 +62,13 @@ impl Access {
         &self.rights
     }
 
-    /// Returns the project of names without one.
+    /// Returns the project that a name belongs to if the name does not include a project.
     pub(crate) fn home(&self) -> &ProjectName {
         &self.home
     }
 
-    /// Returns true if the response must have no name with a project other than the caller's only one.
+    /// Returns true if the request has no project header. Its client may be unable to parse names that include a
+    /// project, so the response must not mention projects other than the caller's only one.
     pub(crate) fn is_unaware(&self) -> bool {
         self.choice == Choice::Unaware
     }
@@ -87,12 +88,12 @@ impl Access {
         self.rights.in_project(project) >= Some(self.least)
     }
 
-    /// Returns true if lists have the objects of a project.
+    /// Returns true if a list in the response to this request includes the objects of a project.
     pub(crate) fn lists(&self, project: &str) -> bool {
         self.may_use(project) && (self.choice == Choice::All || project == self.home.as_str())
     }
 
-    /// Returns the projects whose objects lists have, or `None` for all.
+    /// Returns the projects whose objects a list in the response includes, or `None` for all projects.
     pub(crate) fn listed_projects(&self) -> Option<Vec<&ProjectName>> {
         let mut projects = match self.choice {
             Choice::All if self.is_cluster_wide() => return None,
@@ -103,7 +104,7 @@ impl Access {
         Some(projects)
     }
 
-    /// Returns the names that lists have among these.
+    /// Keeps the names of those VMs that a list in the response includes.
     pub(crate) fn listed_vms<'a>(&self, names: impl Iterator<Item = &'a VmName>) -> Vec<VmName> {
         names
             .filter(|name| self.lists(name.project()))
@@ -134,7 +135,8 @@ impl Access {
         Err(fault.into())
     }
 
-    /// Checks the role for an object that a request names. In a project without any role, the object is `missing`.
+    /// Checks the role for an object that a request names. If the caller has no role at all in the object's project,
+    /// and that is not the home project, returns the fault from `missing`, as if the object did not exist.
     pub(crate) fn check_named(
         &self,
         project: &str,
@@ -167,7 +169,7 @@ impl Access {
 
     /// Returns the image that the caller sees under a name.
     pub(crate) fn image<'a>(&self, state: &'a State, name: &ImageName) -> Option<&'a Image> {
-        // The list of such a caller has the names of the catalog.
+        // A cluster-wide caller who lists all projects sees each image under its cluster-wide name (`Image::name`).
         if self.choice == Choice::All
             && self.is_cluster_wide()
             && let Some(listed) = state.image_named(name)
@@ -184,7 +186,8 @@ impl Access {
         })
     }
 
-    /// Does the same for a route of the whole cluster, which also takes the name that the catalog has for any image.
+    /// Finds an image like `image`, or else by its cluster-wide name, whichever project owns it. Only for routes that
+    /// need a role in the whole cluster.
     pub(crate) fn any_image<'a>(&self, state: &'a State, name: &ImageName) -> Option<&'a Image> {
         self.image(state, name).or_else(|| state.image_named(name))
     }

@@ -1,5 +1,5 @@
-//! JSON bodies of requests, parsed as their schemas say. The decoder alone deviates from the schemas: it rejects `2.0`
-//! as a whole number, and accepts a list in place of an object.
+//! JSON bodies of requests, parsed as their schemas say. serde deviates from the schemas in two ways, which this module
+//! corrects: serde rejects `2.0` as a whole number, and accepts a list in place of an object.
 
 use std::error::Error;
 use std::io;
@@ -59,7 +59,7 @@ impl<S: Send + Sync, T: DeserializeOwned + Serialize> FromRequest<S> for Body<T>
     }
 }
 
-/// Body before it has a type. Its steps are compiled once, and not for each type.
+/// Body that is not yet decoded into its type. This struct is not generic, so its methods are compiled only once.
 struct SentJson {
     context: RequestContext,
     /// Text with whole numbers in place of those such as `2.0`.
@@ -88,7 +88,7 @@ impl SentJson {
         })
     }
 
-    /// Compares the body with the JSON of what the decoder has made of it.
+    /// Refuses a body that has a list in place of an object. `decoded` is the decoded value, serialized again.
     fn check_shape(&self, decoded: serde_json::Result<Value>) -> Result<(), Fault> {
         if is_list_of_fields(&self.value, &decoded.map_err(anyhow::Error::from)?) {
             return Err(Fault::bad_request(

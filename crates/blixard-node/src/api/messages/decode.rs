@@ -79,6 +79,7 @@ pub(crate) fn path_fault(rejection: &PathRejection, parameters: &[(&str, &str)])
         } => {
             let wrong = parameters.iter().find(|(_, sent)| sent == value);
             let name = wrong.map_or("", |(name, _)| name);
+            // Imitates serde's wording, from which `explain` takes the expected type.
             explain("parameter", name, &format!(", expected {expected_type}"))
         }
         // The decoder does not say which parameter one of our types has refused. Their reasons quote the value.
@@ -118,7 +119,7 @@ fn our_type(expected: &str) -> &str {
 
 /// Returns the fault for the reason that a decoder gives about the value at a path. `noun` is "field" or "parameter".
 fn explain(noun: &str, path: &str, reason: &str) -> Fault {
-    // The path of these two ends at the object that has the field.
+    // For these two errors, `path` names the enclosing object, and only the reason names the field.
     for (words, problem, next_step) in [
         ("missing field `", "is missing", "add it"),
         ("duplicate field `", "is given twice", "remove one"),

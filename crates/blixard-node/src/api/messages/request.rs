@@ -11,7 +11,8 @@ use blixard_api::Fault;
 use blixard_api::headers::REQUEST_HEADER;
 use blixard_transport::http::Caller;
 
-/// Caller of a request, and the keys that identify the request. For requests with a body, `Body` contains it.
+/// Caller of a request, with the id and the content hash by which a retry is recognized. A handler that reads a JSON
+/// body gets this from `Body`, because the hash covers the body.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RequestContext {
     pub(crate) caller: Caller,

@@ -1,5 +1,5 @@
-//! Checks the role of a client before the handler of a route runs, for its own requests and for those that a member
-//! makes for it. Also gives the name in a path its project.
+//! Checks the role of a client before the handler of a route runs, both for the client's own requests and for those
+//! that a member makes on its behalf. Also appends the request's project to a name in the path that has no project.
 
 use axum::extract::{FromRequestParts, RawPathParams, Request, State};
 use axum::middleware::Next;
@@ -24,7 +24,7 @@ const NAMED_PATHS: [&str; 4] = [
     "/v1/policies/",
 ];
 
-/// Role that a route needs, and where.
+/// State of the authorizing layer: the server, the least role that a route needs, and the scope of that role.
 pub(super) type Requirement = (Server, ClientRole, Scope);
 
 fn caller_of(request: &Request) -> Result<EndpointId, Fault> {
@@ -134,6 +134,7 @@ fn check(
         let Err(refusal) = state.check_cluster_role(client, *least, now) else {
             return Ok(access);
         };
+        // The client lacks the role for the whole cluster. A role in a project may be enough, depending on the scope.
         if access.rights().projects().next().is_none() {
             return Err(refusal.into());
         }

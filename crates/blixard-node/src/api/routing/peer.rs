@@ -48,7 +48,8 @@ fn route<T: Inputs + 'static>(
 }
 
 impl MemberRoute {
-    /// Lets a member make the request for the client of a project. That member leaves out what the client may not see.
+    /// Lets a member make the request for a client that has the role only in a project. The response is not filtered:
+    /// the asking member leaves out what the client may not see.
     fn for_projects(self) -> Self {
         Self {
             scope: Scope::Open,

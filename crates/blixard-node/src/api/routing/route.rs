@@ -17,6 +17,7 @@ pub(crate) struct Route {
     pub(crate) rule: Rule,
     pub(crate) scope: Scope,
     pub(crate) handler: MethodRouter<Server>,
+    /// Route that only parses the inputs of the request, to test the parsers without a running node.
     pub(crate) reader: MethodRouter,
     pub(crate) summary: &'static str,
     pub(crate) inputs: &'static [InputType],
@@ -32,6 +33,7 @@ pub(crate) struct MemberRoute {
     pub(crate) least: Option<ClientRole>,
     pub(crate) scope: Scope,
     pub(crate) handler: MethodRouter<Server>,
+    /// Route that only parses the inputs of the request, to test the parsers without a running node.
     pub(crate) reader: MethodRouter,
 }
 

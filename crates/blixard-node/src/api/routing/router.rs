@@ -54,7 +54,8 @@ impl Server {
         let routes = from_routes::all(self)
             // Applies to bodies that are read whole. An upload is a stream that goes straight into the blob store.
             .layer(body_limit())
-            // A client of a later release asks for it. Those of release 0.3.0 recognize the text.
+            // An unknown path probably comes from a client of a later release, hence `NeedsUpgrade`. Clients of release
+            // 0.3.0 recognize this fault by its text, so the text must not change.
             .fallback(async || {
                 let text = "the API has no such path";
                 Fault::with_code(FaultKind::NotFound, ErrorCode::NeedsUpgrade, text)
@@ -69,7 +70,8 @@ impl Server {
                 with_metrics(metrics.clone(), request, next)
             }))
             .with_state(self.clone());
-        // A layer of the routes themselves would run after they have read the path.
+        // `qualify_path` rewrites the path, so it wraps an outer router. As a layer of `routes`, it would run only
+        // after the path has been matched.
         let qualify = axum::middleware::from_fn_with_state(self.clone(), authorize::qualify_path);
         Router::new().fallback_service(routes).layer(qualify)
     }

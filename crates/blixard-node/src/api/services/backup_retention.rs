@@ -7,7 +7,8 @@ use crate::api::messages::access::Access;
 use crate::api::state::Server;
 
 impl Server {
-    /// Returns a note for a new schedule of a VM, if its retention applies to the earlier backups.
+    /// Returns a note on how many existing backups of a VM the `keep` of a new policy would delete. Returns `None` if
+    /// `keep` is unchanged, if no backup would be deleted, or if the caller is not an admin of the cluster.
     pub(crate) async fn retention_note(
         &self,
         access: &Access,

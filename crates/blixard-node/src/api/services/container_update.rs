@@ -1,5 +1,5 @@
-//! The node's part in the update of a container: it answers when the VM has its new image. At feature level 4, it also
-//! chooses the id of the VM's successor.
+//! The API's part in giving a container another image: it checks the command, and delays the response until the VM has
+//! the new image. At feature level 4, the updated container gets a new VM id (its successor), which is chosen here.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::api::state::Server;
 /// Longest wait for the node of the VM, which moves the old root disk to its trash.
 const REPLACEMENT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Returns the VM whose place another one is about to take.
+/// Returns the VM that gets `id` as its new id when its update ends. Returns `None` once a VM with that id exists.
 fn predecessor_of(state: &State, id: VmId) -> Option<&Vm> {
     if state.vms.contains_key(&id) {
         return None;
@@ -32,7 +32,8 @@ fn is_update(operation: &Operation, vm: VmId) -> bool {
         )
 }
 
-/// Returns the VM whose old root disk its node has yet to replace for the VM with this id.
+/// Returns the VM whose update is unfinished, because its node has yet to replace the old root disk. `id` is the id
+/// that the VM has after the update.
 fn awaiting_update(state: &State, id: VmId) -> Option<&Vm> {
     let mut running = state.operations.running();
     if running.any(|operation| is_update(operation, id)) {

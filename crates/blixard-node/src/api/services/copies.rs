@@ -20,7 +20,8 @@ use crate::api::state::Server;
 
 /// Nodes that are asked at once.
 const NODES_AT_ONCE: usize = 128;
-/// Time in which a target has to list the backups of a VM. With the next two, it is below the time limit of a client.
+/// Time in which a target has to list the backups of a VM. Even with the wait for a guest to stop (below), a request
+/// stays within the client's timeout.
 const TARGET_TIMEOUT: Duration = Duration::from_secs(12);
 /// Time in which a guest without usable disks has to shut down, and in which its node has to report that.
 const STOP_TIMEOUT_MS: u64 = 5_000;

@@ -21,7 +21,8 @@ pub(crate) fn random_id() -> Result<VmId, Fault> {
 }
 
 impl Server {
-    /// Returns the command for the definition of a VM, or of a new one. Reads the files that `old` does not have.
+    /// Returns the command that changes the VM `id`, or creates a VM if `id` is `None`. Reads from documents the
+    /// content of those first-boot files that `old` does not list.
     pub(crate) async fn define_command(
         &self,
         context: RequestContext,
@@ -79,7 +80,8 @@ impl Server {
         Ok(files)
     }
 
-    /// Plans a command. The outer error is for a VM that no driver would launch, which apply cannot know.
+    /// Checks a command against the local state. The inner error is the rejection that the state machine would give.
+    /// The outer error means that no driver would launch the VM, which the state machine cannot know.
     pub(crate) fn check_definition(
         &self,
         command: &DefineVm,

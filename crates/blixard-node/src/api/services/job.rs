@@ -41,7 +41,8 @@ impl Server {
             .raft
             .read(|state| state.vm_named(name).map(|vm| (vm.id, choose(state, vm))));
         let (id, kind) = found.ok_or_else(|| VmFault::VmNotFound(name.clone()))?;
-        // The first try of a deletion has already removed the snapshot.
+        // A retry is answered before an error in `kind` is returned. If the first try has deleted a snapshot, `choose`
+        // no longer finds that snapshot.
         if let Some(answer) = self.earlier_answer(context) {
             answer?;
             return self.job_view(PointId(new_id(context)?), id);
@@ -144,7 +145,7 @@ impl Server {
             .await?;
         command.id = id.unwrap_or(command.id);
         command.files = files;
-        // Apply gives the other rejections, and records them in the audit trail.
+        // A `Rejection` is ignored here: the state machine repeats it, and records it in the audit trail.
         let _ = self.check_definition(&command)?;
 
         let job = operation.into();

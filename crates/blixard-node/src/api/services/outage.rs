@@ -104,7 +104,8 @@ impl Server {
         own
     }
 
-    /// Returns the nodes as this node knows them without the leader, for the request of a client.
+    /// Returns what this node knows about the liveness of the nodes, without the leader. During an outage, first probes
+    /// all nodes if the periodic rounds have left some out.
     pub(crate) async fn own_contacts(&self) -> NodeContacts {
         let raft = &self.inner.raft;
         let liveness = &self.inner.liveness;

@@ -46,7 +46,8 @@ pub(crate) struct ProbeAnswer {
     pub(crate) running: Option<BTreeSet<VmId>>,
 }
 
-/// Sends a request to a member. Returns an error when the member does not answer, and otherwise its response or fault.
+/// Sends a request to a member. The outer error means that no usable answer has arrived. The inner error is a fault
+/// with which the member has answered.
 async fn exchange(
     transport: &Transport,
     peer: EndpointId,

@@ -38,7 +38,7 @@ pub(crate) fn client_view(state: &State, key: EndpointId) -> Option<ClientView> 
     })
 }
 
-/// Reads the description of the cluster's provider, for the client of the device flow.
+/// Like `relying_party`, but uses the provider's separate OIDC client for the device flow, if it has one.
 pub(crate) async fn device_party(provider: &IdentityProvider) -> Result<RelyingParty<'_>, Fault> {
     let mut party = relying_party(provider).await?;
     if let Some(client) = &provider.device_client {
@@ -48,7 +48,7 @@ pub(crate) async fn device_party(provider: &IdentityProvider) -> Result<RelyingP
     Ok(party)
 }
 
-/// Reads the description of the cluster's provider.
+/// Fetches the OIDC discovery document of the cluster's provider, and combines it with the cluster's credentials.
 pub(crate) async fn relying_party(provider: &IdentityProvider) -> Result<RelyingParty<'_>, Fault> {
     let issuer = Issuer::discover(&provider.issuer, provider.certificates.as_deref()).await;
     Ok(RelyingParty {
@@ -100,7 +100,7 @@ impl Server {
             Some((state.cluster?, certificates))
         });
         let Some((cluster, certificates)) = known else {
-            // A rule needs the exact text, down to a slash at its end.
+            // A rule must name the issuer exactly, including any trailing slash, so the fault quotes the issuer.
             return Err(TeamFault::UnknownIssuer { issuer: claimed }.into());
         };
 
@@ -142,7 +142,8 @@ impl Server {
             claims = known,
             "no rule of single sign-on matches a login"
         );
-        // Any other refusal has no entry in the audit trail: each user of a public issuer could evict all others.
+        // A refused login is recorded only if it takes roles away from a known user. If all refusals were recorded, any
+        // user of a public issuer could push all other entries out of the audit trail.
         if job_issuer.is_none() && raft.read(|state| has_roles_to_end(state, &sign_in.identity)) {
             self.record_sign_in(sign_in).await?;
         }
@@ -153,7 +154,8 @@ impl Server {
         Err(fault.into())
     }
 
-    /// Records a login, and lets its result hold on this node. It may end roles of the user's other keys.
+    /// Proposes a login, and updates this node's access list at once. The update covers all keys of the user, because a
+    /// login may end roles of the other keys.
     async fn record_sign_in(&self, sign_in: SignIn) -> Result<(), Fault> {
         let raft = &self.inner.raft;
         let mut keys = raft.read(|state| keys_of(state, &sign_in.identity));
@@ -209,7 +211,8 @@ fn match_rules(state: &State, claims: &Claims, job_issuer: Option<&String>) -> M
             }
             continue;
         }
-        // An earlier release may have accepted the rule, or the cluster may have had another provider then.
+        // If anyone can get a token from the issuer, the rule must name the token's owner. A stored rule may not do so:
+        // an earlier release may have accepted it, or the cluster may have had another provider then.
         match rule.check_names_owner(&issuer) {
             Ok(()) => _ = matched.rules.insert(*id),
             Err(reason) => matched.obstacle = Some(format!("rule {id} does not count: {reason}")),

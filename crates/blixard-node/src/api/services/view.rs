@@ -24,7 +24,8 @@ use blixard_runtime::clock;
 /// Most nodes that are named one by one when none of them can run a vm. For more nodes, the refusals are counted by
 /// category.
 const NODES_NAMED_MAX: usize = 4;
-/// Most pairs of a waiting VM and a node that a list examines. Writes wait meanwhile.
+/// Most pairs of an unplaced VM and a node that one list request examines to explain why VMs wait. Writes to the state
+/// are blocked during that work.
 const VERDICTS_MAX: usize = 100_000;
 
 /// Raft group as the leader sees it or, when the leader cannot be queried, as this node does.
@@ -271,7 +272,7 @@ pub(crate) fn vm_views(state: &State, seen: &GroupStatus, vms: &[&Vm]) -> Vec<Vm
     let mut views = Vec::with_capacity(vms.len());
     for vm in vms {
         let mut waits = reasons.remove(&vm.id);
-        // The list had no time to examine this VM.
+        // `VERDICTS_MAX` was reached before this VM was examined.
         if waits.is_none() && is_cut && vm.placement.is_none() {
             let advice = format!("see `blixard vm explain {}`", vm.name);
             waits = Some(WaitReason::passing(&advice));
@@ -377,7 +378,8 @@ fn vm_view(
         });
     }
 
-    // The details of the state belong to the recorded phase, and would contradict any other phase.
+    // The observed details and the halt describe the recorded phase. They are left out when the view shows another
+    // phase, which they would contradict.
     let (recorded, halt) = if is_recorded {
         (observed, state.halts.get(&vm.id))
     } else {
@@ -390,7 +392,7 @@ fn vm_view(
     // Without a majority, no node can report the pause that its lease has caused.
     options.is_paused = halt == Some(&GuestHalt::Paused)
         || vm.phase() == VmPhase::Running && !is_recorded && state.runs_under_lease(vm);
-    // A protected VM fails over by itself within seconds.
+    // Suggests a manual recovery, except for a VM under a lease, which fails over by itself within seconds.
     if let Some(seen) = seen
         && seen.by_leader
         && !state.runs_under_lease(vm)
@@ -598,6 +600,7 @@ struct WaitReason {
 }
 
 impl WaitReason {
+    /// Creates a reason that is expected to be temporary, and so has no error code.
     fn passing(text: &str) -> Self {
         Self {
             text: text.to_owned(),

@@ -103,7 +103,7 @@ pub(crate) async fn store_upload(
     keep_upload(server, server.inner.images.import(content)).await
 }
 
-/// Runs an import if this node takes one, and keeps its blob until an image uses it.
+/// Runs an import, and keeps its blob until an image uses it. Refuses on a witness, or if too many uploads are waiting.
 async fn keep_upload(
     server: &Server,
     import: impl Future<Output = Result<ImportedBlob, ImportError>>,
@@ -162,7 +162,8 @@ fn fault_of_import(error: ImportError) -> Fault {
     }
 }
 
-/// Returns a function that frees space for the next bytes of an upload. Its total size is not known in advance.
+/// Returns a function that frees space for the next bytes of an upload. It works in steps, because the size of the
+/// upload is not known in advance.
 fn space_reserver(
     server: &Server,
 ) -> impl FnMut(usize) -> BoxFuture<'static, std::io::Result<()>> + Send + use<> {
@@ -232,7 +233,7 @@ pub(crate) async fn add(
     })
 }
 
-/// Adds an image for a project or, without one, for all.
+/// Adds an image that belongs to the project `owner`. With `None`, all projects share the image.
 pub(super) async fn add_for(
     server: Server,
     context: RequestContext,
@@ -268,7 +269,8 @@ pub(super) async fn add_for(
         wanted: Default::default(),
     };
     let change = server.inner.raft.read(|state| {
-        // Data needs no architecture, so a cluster that cannot record one takes it too.
+        // A cluster below feature level 4 cannot record an architecture. A data disk does not boot, so it gets the
+        // default architecture there instead of a refusal.
         if purpose.data && state.level < FeatureLevel::FOURTH {
             found = Architecture::default();
         }
@@ -301,8 +303,8 @@ pub(super) async fn add_for(
         });
     }
     added?;
-    // A running or paused fetch does not notice that all content is here. Until it ends, this node would not count as a
-    // holder.
+    // A running or paused fetch of this image does not notice that the upload has brought all content. Until that fetch
+    // ends, this node would not count as a holder.
     if let Err(error) = server.inner.transfers.forget(id).await {
         tracing::warn!(image = %id.short(), error = format!("{error:#}"), "cannot end the transfer of an imported image");
     }

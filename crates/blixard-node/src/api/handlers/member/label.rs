@@ -10,7 +10,8 @@ use crate::api::messages::request::Path;
 use crate::api::messages::response::Json;
 use crate::api::state::Server;
 
-/// Answers from this node's state, because nearly every command asks, also without a leader.
+/// Lists the names of the nodes from the local state, without a read barrier. Nearly every CLI command asks for them,
+/// even while the cluster has no leader.
 pub(crate) async fn names(State(server): State<Server>) -> Json<Vec<NodeNameView>> {
     Json(server.inner.raft.read(|state| {
         let nodes = state.nodes.keys();

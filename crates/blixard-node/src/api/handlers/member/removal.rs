@@ -35,7 +35,7 @@ pub(crate) async fn remove(
     Body(context, request): Body<RemoveNode>,
 ) -> Result<Json<()>, Fault> {
     if request.force {
-        // After that time, apply says what prevents the removal.
+        // After a timeout the removal is proposed anyway, and the state machine decides whether it is allowed.
         let _ = tokio::time::timeout(FAILOVER_WAIT_MAX, await_failover(&server, node)).await;
     }
     remove_node(&server, context, node, request.force)
@@ -66,7 +66,8 @@ pub(crate) async fn losses(
     })
 }
 
-/// Returns the nodes that count as reachable for the removal of a node. In doubt, the choice keeps that node's copies.
+/// Returns the nodes that count as reachable for the removal of a node. Doubtful cases protect the copies on the
+/// removed node: that node counts if it was heard recently, but any other node only if it also answers now.
 async fn reachable_nodes(server: &Server, removed: NodeId) -> BTreeSet<NodeId> {
     let seen = server.group_status().await;
     let mut heard = if seen.by_leader {
@@ -87,7 +88,8 @@ async fn reachable_nodes(server: &Server, removed: NodeId) -> BTreeSet<NodeId> {
 /// Returns the disks of which a node has an intact copy, also in its trash.
 ///
 /// # Errors
-/// The possible content of the trash, if the node does not list it while a disk is out of reach.
+/// A description of what the node's trash may hold, if the node does not list its copies while some disk has no
+/// reachable copy.
 async fn copies_on(
     server: &Server,
     node: NodeId,
@@ -127,7 +129,7 @@ async fn remove_node(
     force: bool,
 ) -> Result<(), Fault> {
     if !force && server.earlier_answer(context).is_none() {
-        // The state learns only after seconds that a node is lost.
+        // The replicated state records the loss of a node only after seconds. So this check asks the nodes directly.
         let reachable = reachable_nodes(server, node).await;
         let copies = copies_on(server, node, &reachable).await;
         let listed = copies.clone().unwrap_or_default();
@@ -135,6 +137,8 @@ async fn remove_node(
         raft.read(|state| state.check_last_copies(node, &reachable, &listed))?;
         copies.map_err(|risk| MemberFault::TrashIsUnlisted { node, risk })?;
     }
+    // If this node removes itself, the guard delays its shutdown so that the client gets the answer. The leader's reply
+    // may never reach a removed node, so a confirmation by the other members also counts as success.
     let _request = (node == server.inner.me).then(|| server.inner.departure.begin_request());
     let own_departure = async {
         tokio::time::sleep(ASK_MEMBERS_AFTER).await;

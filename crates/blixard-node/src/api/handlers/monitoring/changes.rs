@@ -72,7 +72,8 @@ pub(crate) async fn watch_here(
     )
 }
 
-/// Streams notices until the reader disconnects. With a client, they include the changes of other nodes.
+/// Streams notices until the reader disconnects. With `Some(client)`, this node also follows the other nodes on behalf
+/// of that client. With `None`, the reader is another member, which wants only the changes of this node.
 fn notices(server: Server, query: ChangeQuery, client: Option<EndpointId>) -> Response {
     let (send, lines) = mpsc::channel(1);
     tasks::spawn(async move {
@@ -80,6 +81,7 @@ fn notices(server: Server, query: ChangeQuery, client: Option<EndpointId>) -> Re
             return;
         };
         let changed = Notify::new();
+        // Every node has a replica of this data, so local changes count whichever node the query names.
         let is_shared = matches!(query.of, Followed::Cluster | Followed::Documents);
         let here = async {
             if is_shared || query.node.is_none_or(|node| node == server.inner.me) {
@@ -97,7 +99,8 @@ fn notices(server: Server, query: ChangeQuery, client: Option<EndpointId>) -> Re
                 changed.notified().await;
             }
         };
-        // In this order, this node watches its data before the first notice makes the client read it.
+        // `biased` polls `here` before `sending`. So this node already watches its data when the first notice makes the
+        // client read that data, and no change is missed.
         tokio::select! {
             _ = async { tokio::join!(biased; here, elsewhere, sending) } => {}
             () = send.closed() => {}
@@ -128,7 +131,7 @@ async fn follow_here(server: &Server, of: Followed, changed: &Notify) {
                     changed.notify_one();
                 }
             };
-            // A cluster that loses its majority applies nothing more.
+            // A cluster that loses its majority applies no more entries, so that change is found by polling.
             let contact = compare(COMPARE_EVERY, || Contact::of(server), changed);
             tokio::join!(applied, contact);
         }

@@ -40,7 +40,7 @@ pub(crate) async fn doctor(State(server): State<Server>) -> Result<Json<Checkup>
     let mut host = host.map_err(anyhow::Error::from)?;
     host.emulated = emulated_vms(&server);
     let mut router = router(&server).await;
-    // A node starts its own router only for its first guest.
+    // A node starts its router only for its first guest, so the lack of a recorded failure proves nothing.
     if let (None, Ok(hypervisor)) = (&router.failure, &host.hypervisor) {
         router.failure = doctor::router_failure(hypervisor);
     }
@@ -183,6 +183,7 @@ async fn disks(server: &Server) -> Disks {
         .trash_at(me)
         .await
         .unwrap_or_default();
+    // An entry without an expiry may be the last copy of a disk, and stays until a user deletes it.
     kept_in_trash.retain(|entry| entry.expires_at.is_none());
     let seen = server.group_status().await;
     let mut failed_steps = Vec::new();
@@ -199,7 +200,7 @@ async fn disks(server: &Server) -> Disks {
             .vms_with_missing_disk(me)
             .map(|vm| (vm.name.clone(), vm.id))
             .collect();
-        // A VM without a node is a matter of all nodes.
+        // Every node reports on the backups of a VM that has no placement.
         let vms = state.vms.values();
         let vms = vms.filter(|vm| vm.placement.is_none_or(|placement| placement.node == me));
         let mut disks = Disks {
@@ -325,7 +326,8 @@ async fn probe_network(server: &Server) -> Net {
             mtus.extend(used.and_then(|used| used.found_mtu()));
         }
         let (silent, clock_ahead_ms) = match ping {
-            // The other node has read its clock at an unknown moment of the round trip.
+            // The other node has read its clock at an unknown moment of the round trip. So the second value is the
+            // uncertainty: half the round trip in milliseconds, rounded up.
             Ok(ping) => (
                 None,
                 Some((ping.clock_ahead_ms, ping.round_trip_us / 2000 + 1)),

@@ -26,7 +26,8 @@ use crate::api::services::peer_client::request_for_client;
 use crate::api::state::{Server, copies};
 use blixard_telemetry::logs::Filter;
 
-/// Time for which a list of VMs waits for their use, and the number of nodes that are asked at once.
+/// Time for which a request waits for the nodes to report the resource usage of their VMs, and the number of nodes that
+/// are asked at once.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(1);
 const USAGE_REQUESTS_MAX: usize = 64;
 
@@ -68,7 +69,7 @@ pub(crate) async fn vm_history(
     history(&server, Some(vm), span).await
 }
 
-/// Lists the use of the VMs on all nodes that answer in time.
+/// Lists the resource usage of the VMs on all nodes that answer in time.
 pub(crate) async fn usage(
     State(server): State<Server>,
     access: Access,
@@ -122,7 +123,7 @@ fn hosts_of_vms(state: &blixard_core::State) -> BTreeMap<NodeId, EndpointId> {
         .collect()
 }
 
-/// Lists the use of the VMs that are placed on this node.
+/// Lists the resource usage of the VMs that are placed on this node.
 pub(crate) async fn local_usage(server: &Server) -> Vec<UsageView> {
     let history = server.inner.history.clone();
     let me = server.inner.me;
@@ -177,7 +178,8 @@ pub(crate) async fn dashboard_link(
     let Some(dashboard) = &server.inner.dashboard else {
         return Err(MemberFault::NoDashboard(server.inner.me).into());
     };
-    // A session ends when the access list lacks its key, which another node may have granted a moment ago.
+    // A dashboard session ends when this node's access list lacks the client's key. The key may have been granted
+    // through another node a moment ago, so its entry is updated now.
     copies::update_client(
         &server.inner.raft,
         &server.inner.transport,

@@ -1,4 +1,4 @@
-//! Requests of relays.
+//! The request by which a relay learns the keys and passes that it should accept.
 
 use axum::extract::State;
 

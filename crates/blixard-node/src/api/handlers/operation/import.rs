@@ -1,7 +1,8 @@
-//! Carries out the requests that wait for an image, on the node that the state names for its import.
+//! Runs the step of an operation that imports an image: a download, or the import of the image of a backup before its
+//! restore. The replicated state names the node that runs this step.
 //!
-//! The node acts in the name of the client that has begun the operation, so a revocation ends it. An import that is
-//! interrupted begins again, here or on the node that the leader chooses next.
+//! The node acts in the name of the client that has begun the operation, so the revocation of that client ends the
+//! operation. An import that is interrupted begins again, here or on the node that the leader chooses next.
 
 use std::io;
 
@@ -45,11 +46,12 @@ pub(crate) async fn attempt(server: &Server, id: OperationId) -> io::Result<Repe
     let end = Change::Operation(id, OperationChange::End(failure));
     let _ = server.inner.runner.insist(end).await;
 
-    // The clean-up needs a state that has the end.
+    // `_clean_up` keeps the files of a download that still runs in this node's state, so the end must be applied first.
     server.inner.runner.catch_up().await;
     Ok(Repeat::Later)
 }
 
+/// Returns true if a fault may be temporary, so that the runner should retry the import.
 fn may_pass(fault: &Fault) -> bool {
     matches!(
         fault.kind,
@@ -71,7 +73,8 @@ async fn import(server: &Server, operation: &Operation) -> Result<(), Fault> {
         return download::carry_out(server, context, operation.id, download).await;
     }
 
-    // A thread that reads would not notice otherwise that the runner has dropped this future.
+    // The backup is read on a blocking thread, which goes on when the runner drops this future. The token makes that
+    // thread's next report of progress fail.
     let cancel = CancellationToken::new();
     let _cancel_on_drop = cancel.clone().drop_guard();
     let progress = Progress::new(move || {
@@ -90,7 +93,7 @@ async fn import(server: &Server, operation: &Operation) -> Result<(), Fault> {
         Some(RestoreStep::Importing(_, request)) => {
             restore::import_and_restore(server, context, operation.id, request, progress).await
         }
-        // The state has gone on, and the runner drops this task in a moment.
+        // The operation has already left its import step, and the runner drops this task in a moment.
         _ => Ok(()),
     }
 }

@@ -30,16 +30,17 @@ use crate::api::services::peer_client;
 use crate::api::state::Server;
 use crate::api::state::server::endpoint_of;
 
-/// Length of a list whose request names none.
+/// Number of operations that are listed if the request gives no number.
 const LISTED_DEFAULT: usize = 50;
 /// Most operations in one list.
 const LISTED_MAX: usize = 10_000;
 /// Time for which a request waits for the node that carries out a step.
 const PROGRESS_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Waits until this node has the current records. A cluster below feature level 4 has none.
+/// Waits until this node has the current records of operations. Fails below feature level 4, which has no such records.
 async fn read_barrier(server: &Server) -> Result<(), Fault> {
     server.read_barrier(Freshness::default()).await?;
+    // This change is never proposed. It only makes `check_level` give the usual rejection.
     let any = Change::Operation(OperationId([0; 8]), OperationChange::Cancel);
     Ok(server.inner.raft.read(|state| state.check_level(&any))?)
 }
@@ -162,7 +163,8 @@ pub(crate) async fn cancel(
     Ok(Json(find(&server, &access, id)?.1))
 }
 
-/// Completes the step that the state records by what the nodes know now.
+/// Returns the progress of a running operation: the step from the replicated state (`recorded`), with the details that
+/// its nodes report now.
 async fn progress(
     server: &Server,
     client: EndpointId,

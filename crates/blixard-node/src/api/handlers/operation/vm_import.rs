@@ -58,7 +58,8 @@ pub(crate) async fn create(
     }
     let volumes = new_volumes(id, &import.vm, request.volumes)?;
 
-    // The node checks the VM without its volumes, which do not exist yet. Apply checks the whole.
+    // This node checks the VM without its volumes, which do not exist yet. The state machine checks the VM together
+    // with the volumes when it applies the command.
     let listed_volumes = std::mem::take(&mut vm.definition.volumes);
     vm.only_new = true;
     let (change, remarks) = match prepare_put(&server, context, &access, &import.vm, vm).await? {

@@ -1,7 +1,8 @@
 //! Logins by single sign-on: over `blixard/login/1` for a key, and at the dashboard for a browser.
 //!
-//! The node runs each flow itself. The token of a device flow has no nonce, so a client that brought one could not show
-//! that the token was made for its key. Any peer may send these requests, so each has limits of size, time and number.
+//! The node runs each OIDC flow itself. The token of a device flow has no nonce, so a client that brought such a token
+//! could not prove that the token was made for the client's key. Any peer may send these requests, so they are limited
+//! in size, duration and number.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +28,8 @@ use crate::api::services::sign_in::{device_party, relying_party};
 use crate::api::state::Server;
 use crate::dashboard::Dashboard;
 
-/// Logins of one kind that a node runs at once. Users who do not confirm their codes do not block CI jobs or browsers.
+/// Most logins of one kind that a node runs at once. Device flows, CI jobs and browsers each have their own limit, so
+/// users who never confirm their codes do not block the other two kinds.
 const LOGINS_MAX: usize = 64;
 /// Time in which a peer has to begin its request, and to read the last line.
 const PEER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -75,7 +77,7 @@ async fn serve(connection: Connection, app: axum::Router) {
         _ = timeout(CONNECTION_TIMEOUT, served) => {}
         _ = connection.closed() => {}
     }
-    // A connection that ends first would drop the last line.
+    // Lets the client close the connection. If this node closed it first, the last line of the response could be lost.
     let _ = timeout(PEER_TIMEOUT, connection.closed()).await;
 }
 
@@ -165,7 +167,7 @@ struct Browsers {
 }
 
 fn flow_cookie(secret: &str, age_s: u32) -> [(http::HeaderName, String); 1] {
-    // The browser comes back from another site, and sends no strict cookie then.
+    // `SameSite=Lax`, because the browser returns from the provider's site, and would not send a `Strict` cookie then.
     let attributes = format!("Path=/; Max-Age={age_s}; Secure; HttpOnly; SameSite=Lax");
     [(SET_COOKIE, format!("{FLOW_COOKIE}={secret}; {attributes}"))]
 }
@@ -203,7 +205,8 @@ impl Browsers {
     }
 
     async fn begin(&self, request: &http::request::Parts) -> Result<Response, Fault> {
-        // The cookie has to belong to the name at which the provider sends the browser back.
+        // The cookie must be set for the host name to which the provider sends the browser back. A browser that came by
+        // another name is redirected first. The query `?redirected` prevents a loop.
         let url = self.url();
         let host = request
             .headers

@@ -33,6 +33,7 @@ pub(crate) async fn show(
         getrandom::fill(&mut id.0).map_err(anyhow::Error::from)?;
     }
     let key = (vm, context.caller.0, id);
+    // Only a client that resumes a console sends `shown`. Any other request opens a new connection to the guest.
     if query.shown.is_none() {
         let guest = match server.inner.agent.console(vm).await {
             Ok(guest) => guest,

@@ -110,7 +110,7 @@ pub(crate) async fn create(
         .define_command(context, None, request.into(), &FirstBoot::default())
         .await?;
     command.start = start;
-    // Apply gives the other rejections, and records them in the audit trail.
+    // A `Rejection` is ignored here: the state machine repeats it, and records it in the audit trail.
     let _ = server.check_definition(&command)?;
     let change = server.inner.raft.read(|state| state.change_for(command))?;
     changed(&server, server.change(context, change).await?)
@@ -195,7 +195,8 @@ pub(crate) async fn suspend(
     }
 
     let vm = find(&server, &name).await?.1;
-    // A suspended VM does not fail over, and a lost host has no guest to save.
+    // Refuses if the VM's node does not answer: a lost host cannot save the guest, and a VM that is marked as suspended
+    // does not fail over.
     if vm.should_run()
         && let Some(Placement { node, .. }) = vm.placement
         && !server.answers_for(node, DiskId::of_vm(vm.id)).await
@@ -224,7 +225,7 @@ pub(crate) async fn alter(
             .map(|vm| (vm.id, state.definition(vm).into_owned()))
     });
     let (id, mut definition) = found.ok_or_else(|| VmFault::VmNotFound(name.clone()))?;
-    // Apply gives the other rejections, and records them in the audit trail.
+    // A `Rejection` is ignored here: the state machine repeats it, and records it in the audit trail.
     if request.edit(&mut definition).is_ok() {
         let _ = server.check_definition(&DefineVm::change(id, definition))?;
     }
