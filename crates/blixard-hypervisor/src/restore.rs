@@ -23,7 +23,7 @@ pub(crate) const RESTORED_FILE: &str = "restored.qcow2";
 /// Beginning of the name of a folder in [`Place::SetAside`] with the disks that a restore has replaced.
 pub const REPLACED_PREFIX: &str = "replaced-";
 const COMMIT_FILE: &str = "restore.json";
-/// Folder in that of the VM, which collects the replaced files.
+/// Subfolder of the VM's folder that collects the replaced files.
 const REPLACED_FOLDER: &str = "replaced";
 /// Position of the length and the offset of the level-one table in a qcow2 header.
 const L1_FIELDS_AT: u64 = 36;
@@ -126,7 +126,8 @@ impl Root {
             let name = format!("{REPLACED_PREFIX}{vm}-{}", now_ms());
             rename(&replaced, &Place::SetAside.folder(self.path()).join(name))?;
         }
-        // A record that came back after a power loss would take the firmware files of a later run.
+        // The removal must be durable. If the record came back after a power loss, the next call would set aside
+        // firmware files that a later run has created.
         remove_file(&record)?;
         File::open(folder.path())?.sync_all()
     }

@@ -64,7 +64,7 @@ impl Root {
         &self.path
     }
 
-    /// Returns a vm's folder, which need not exist; none for an invalid id.
+    /// Returns a VM's folder, which need not exist, or `None` for an invalid id.
     pub(crate) fn folder(&self, vm: &str) -> Option<Folder> {
         is_vm_id(vm).then(|| Folder::new(self.path.join(vm)))
     }
@@ -128,12 +128,14 @@ impl Root {
         locks.entry(vm.to_owned()).or_default().clone()
     }
 
-    /// Turns the folder of a replica into that of a volume or of a VM. A folder that is in the way is set aside.
+    /// Turns the folder of a replica into the folder of the VM `vm`, or of a volume if `vm` is `None`. A folder that is
+    /// in the way is set aside.
     pub(crate) fn promote(&self, id: &str, vm: Option<&Launch>) -> io::Result<()> {
         let vm_lock = self.vm_lock(id);
         let _locked = vm_lock.lock();
         let replica = self.stored(Place::Replicas, id)?;
         let target = self.idle_folder(id, vm.is_some())?;
+        // The VM is recorded as stopped, unless a migration has already brought its guest into this folder.
         if let Some(launch) = vm.filter(|launch| !crate::migration::has_arrived(&replica, launch)) {
             write_as_stopped(&replica, launch)?;
             replica.mark_disk()?;
@@ -142,7 +144,7 @@ impl Root {
         rename(replica.path(), target.path())
     }
 
-    /// Turns the folder of a volume or of a VM into that of a replica, unless it has none.
+    /// Turns the folder of a volume or of a VM into the folder of a replica. Does nothing if the former does not exist.
     pub(crate) fn demote(&self, id: &str, is_vm: bool) -> io::Result<()> {
         let vm_lock = self.vm_lock(id);
         let _locked = vm_lock.lock();
@@ -152,7 +154,7 @@ impl Root {
             return Ok(());
         }
         crate::migration::SavedGuest::discard(&source)?;
-        // A VM that returns would show this log as if nothing had come between.
+        // If the VM returned to this node, its old log would hide that the VM has run elsewhere in between.
         crate::log::remove(source.path())?;
         self.set_aside(id, &replica)?;
         rename(source.path(), replica.path())
@@ -170,17 +172,17 @@ impl Root {
         )
     }
 
-    /// Moves a VM's folder to another path of its file system, or deletes it without one.
+    /// Moves a VM's folder to the path `to` on the same file system, or deletes the folder if `to` is `None`.
     pub(crate) fn remove(&self, vm: &str, to: Option<&Path>) -> io::Result<()> {
         let Some(to) = to else {
             return self.delete(vm);
         };
-        // A damaged record must not keep a user from deleting the VM. It moves with the folder.
+        // A damaged record of a restore must not keep a user from deleting the VM. The record moves with the folder.
         let _ = self.finish_restore(vm);
         rename(&self.path.join(vm), to)
     }
 
-    /// Returns the folder of a volume, or that of a VM without a guard. It need not exist.
+    /// Returns the folder of a volume or of a VM, which need not exist. Fails if a guard still holds the VM's folder.
     fn idle_folder(&self, id: &str, is_vm: bool) -> io::Result<Folder> {
         let Some(folder) = self.folder(id).filter(|_| is_vm) else {
             return self.stored(Place::Volumes, id);
@@ -211,7 +213,7 @@ pub fn image_below(folder: &Path) -> Option<PathBuf> {
     Some(launch.disks.first()?.base.as_ref()?.path.clone())
 }
 
-/// Renames durably, and creates the folder that gets the new name.
+/// Renames durably. Creates the parent folder of `to` if it is missing.
 pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
     let parents = [
         to.parent(),

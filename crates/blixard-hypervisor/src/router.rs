@@ -25,7 +25,7 @@ use crate::folder::Folder;
 pub const GUESTS_SOCKET: &str = "guests.sock";
 /// Descriptor with which a guard holds the router's network namespace open.
 pub(crate) const NAMESPACE_FD: i32 = 199;
-/// Several times the configuration for a full private network.
+/// Maximum length of a message: several times the size of the configuration for a full private network.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
 const DESCRIPTORS_MAX: usize = 2;
 /// Time limit for each read and write. A router answers in milliseconds, after the requests of other guests.
@@ -35,7 +35,7 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum GuestRequest {
-    /// Creates the tap of a VM. The answer carries it, and the network namespace.
+    /// Creates the tap of a VM. The answer carries the descriptors of the tap and of the router's network namespace.
     Tap(VmId),
     /// Begins a connection to a TCP port of the guest. The answer carries the socket.
     Connect(VmId, u16),

@@ -36,7 +36,8 @@ pub(crate) fn agent(folder: &Folder) -> Result<Option<Session>, GuestError> {
 pub(crate) fn monitor(folder: &Folder) -> Result<Session, GuestError> {
     match folder.connect(MONITOR_SOCKET) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            // The guard removes the socket of a guest that has ended, before it records the end.
+            // If the plan lists the socket, the guest has ended: the guard removes the socket before it records the
+            // end. A plan without the socket comes from an earlier release.
             let plan = folder.plan().map_err(io::Error::other)?;
             if plan.is_none_or(|plan| plan.sockets.iter().any(|socket| socket == MONITOR_SOCKET)) {
                 return Err(GuestError::NotRunning);

@@ -5,8 +5,9 @@
 //! PATH/blixard-POOL/ID-RANDOM/stamp.json    the stamp of the disk in that pool
 //! ```
 //!
-//! A pool that returns with old content has an old stamp, and the note shows that. The caller allows only one writer for
-//! each disk, but the disk may change its pool at any moment.
+//! The note is a second copy of the stamp, outside the pool. A pool that is mounted again with old content has an older
+//! stamp than the note, which reveals the loss. The caller allows only one writer for each disk, but the disk may
+//! change its pool at any moment.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -20,7 +21,8 @@ use crate::pools::{has_entry, parent_of, pool_of, sync_folder, unless_missing};
 /// Name of the file.
 pub const STAMP_FILE: &str = "stamp.json";
 
-/// Returns the folder with the data of a file, if that file exists or has a link.
+/// Returns the folder that really holds `file`. A file in a pool is a symlink in `folder`, and the result is then the
+/// folder of the link's target. Returns `None` if there is neither a file nor a link.
 fn folder_of_data(folder: &Path, file: &str) -> io::Result<Option<PathBuf>> {
     let path = folder.join(file);
     if pool_of(&path).is_some() {
@@ -37,7 +39,7 @@ pub fn read(folder: &Path) -> io::Result<Option<Vec<u8>>> {
             return Ok(None);
         };
         let content = unless_missing(fs::read(beside.join(STAMP_FILE)))?;
-        // A change of pool deletes the old folder.
+        // A change of pool deletes the old folder. So a missing stamp counts only if the disk has not moved meanwhile.
         if content.is_some() || folder_of_data(folder, DISK_FILE)? == Some(beside) {
             return Ok(content);
         }
@@ -54,10 +56,12 @@ pub fn write_without_note(folder: &Path, content: &[u8]) -> io::Result<()> {
     write_beside_data(folder, content).map(drop)
 }
 
-/// Returns the folders that have got the stamp.
+/// Writes the stamp beside the disk, and beside the staged copy of a running change of pool. Returns the folders that
+/// have got the stamp.
 fn write_beside_data(folder: &Path, content: &[u8]) -> io::Result<Vec<PathBuf>> {
     let mut written = Vec::new();
-    // The disk comes first, and again last. A change of pool that commits meanwhile turns the staged file into it.
+    // The disk is looked up a second time, because a change of pool may commit meanwhile and turn the staged file into
+    // the disk.
     for file in [DISK_FILE, STAGED_FILE, DISK_FILE] {
         let Some(beside) = folder_of_data(folder, file)? else {
             continue;
@@ -67,7 +71,8 @@ fn write_beside_data(folder: &Path, content: &[u8]) -> io::Result<Vec<PathBuf>> 
         }
         match replace_file(&beside.join(STAMP_FILE), content) {
             Ok(()) => written.push(beside),
-            // A change of pool that cannot get the stamp cannot get the data either.
+            // Only a failure beside the present disk counts. Any other folder is the old one, which is being deleted,
+            // or a staged one. If the stamp cannot be written there, the copy of the data fails too.
             Err(_) if folder_of_data(folder, DISK_FILE)?.as_ref() != Some(&beside) => {}
             Err(error) => return Err(error),
         }
@@ -84,11 +89,13 @@ pub fn write(folder: &Path, content: &[u8]) -> io::Result<()> {
     if written.iter().any(|beside| beside == folder) {
         return Ok(());
     }
-    // A change of pool may be about to turn the note into the stamp.
+    // A change of pool has files here, so the disk may be moving back into this folder. The note then becomes the
+    // stamp, and must be durable.
     if has_leftovers(folder) {
         return replace_file(&folder.join(STAMP_FILE), content);
     }
-    // The cluster knows most of what a lost note would show, so it costs no flush. Nor does it fail the pool's disk.
+    // The note is best effort, because the cluster knows most of what it would show. It is not flushed, and an error in
+    // the root folder must not fail the write for a disk in a pool.
     let _ = write_note(folder, content);
     Ok(())
 }

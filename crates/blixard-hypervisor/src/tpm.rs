@@ -26,7 +26,7 @@ use crate::process::{self, Rights};
 /// Descriptor of the hypervisor's connection to `swtpm`. It is above those of files, and below those of the network.
 pub(crate) const TPM_FD: i32 = 198;
 
-/// Folder of `swtpm` in that of the VM, and its state in there.
+/// Subfolder of the VM's folder in which `swtpm` works, and the name of its state file there.
 const WORK_FOLDER: &str = "tpm";
 const WORK_FILE: &str = "tpm2-00.permall";
 /// Wait before a copy is repeated, as on a full disk.
@@ -34,7 +34,8 @@ const RETRY_WAIT: Duration = Duration::from_secs(1);
 /// Command of the control channel that powers the TPM on, without flags, and the time limit for its answer.
 const INIT_COMMAND: [u8; 8] = [0, 0, 0, 2, 0, 0, 0, 0];
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Messages of `swtpm` that are kept, the time limit for reading them after its end, and the interval of that wait.
+/// Bytes of the error output of `swtpm` that are kept, the time limit for reading them after its end, and the polling
+/// interval of that wait.
 const MESSAGES_BYTES_MAX: usize = 512;
 const MESSAGES_TIMEOUT: Duration = Duration::from_secs(1);
 const MESSAGES_POLL: Duration = Duration::from_millis(1);
@@ -206,7 +207,7 @@ impl Tpm {
 impl Drop for Tpm {
     fn drop(&mut self) {
         self.emulator.end();
-        // After a failed copy, the last state stays.
+        // If this copy fails, the durable file keeps the state that was saved last.
         let mut state = self.state.lock();
         let _ = state.save();
         let _ = fs::remove_dir_all(state.folder.join(WORK_FOLDER));

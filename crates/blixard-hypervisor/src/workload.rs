@@ -17,8 +17,8 @@ use crate::spec::SeedFile;
 pub struct Workload {
     /// The settings.
     pub settings: ContainerSettings,
-    /// Serial numbers of the VM's volumes, by their names. A mount of another name means that serial number: the copy
-    /// of a VM has volumes with new names.
+    /// Serial numbers of the VM's volumes, by their names. If a mount names no volume in this map, its name is used as
+    /// the serial number. This serves the copy of a VM, whose volumes have new names but the old serial numbers.
     pub serials: BTreeMap<VolumeName, VolumeName>,
 }
 

@@ -24,16 +24,18 @@ enum Wish {
     Pause,
 }
 
-/// Sends the last wish once QEMU accepts commands, and has answered the last request to resume.
+/// Connection to that monitor. It keeps only the latest request to pause or resume, and sends it once QEMU accepts
+/// commands and has answered the previous `cont`.
 pub(crate) struct PauseMonitor {
     client: Client,
-    /// True while QEMU can take a request. An event from before its reply to `cont` says nothing about the guest.
+    /// False until QEMU accepts commands, and from a `cont` until its reply. The next request waits for that reply,
+    /// because an earlier `STOP` event would not show that the resumed guest has stopped.
     is_idle: bool,
     is_closed: bool,
     unsent: Option<Wish>,
     /// True from a request to pause until the guest has stopped.
     is_pausing: bool,
-    /// True during a migration. It pauses the guest by itself, and resumes it if it then fails.
+    /// True during a migration. QEMU then pauses the guest by itself, and resumes the guest if the migration fails.
     is_migrating: bool,
 }
 
@@ -122,6 +124,7 @@ impl PauseMonitor {
         has_stopped
     }
 
+    /// Handles one message from QEMU. Returns true if the message shows that the guest has stopped.
     fn shows_stop(&mut self, message: Message) -> bool {
         match message {
             Message::Greeting => self.send(&Request::new(&QmpCapabilities {}).with_id(READY_ID)),
@@ -129,7 +132,8 @@ impl PauseMonitor {
                 self.is_migrating =
                     !["completed", "cancelled", "failed"].contains(&status.as_str());
             }
-            // The event comes before QEMU flushes the disks, which may take longer than the lease has left.
+            // The `STOP` event is enough. The reply to `stop` comes only after QEMU has flushed the disks, which may
+            // take longer than the lease has left.
             Message::Event(event) => return event == QemuEvent::Stop && !self.is_migrating,
             Message::Reply(reply) if reply.id.as_deref() == Some(STATUS_ID) => {
                 match reply
@@ -141,7 +145,8 @@ impl PauseMonitor {
                     Ok("running" | "finish-migrate") if self.is_pausing => {
                         self.unsent = self.unsent.or(Some(Wish::Pause))
                     }
-                    // A guest that has suspended itself can wake up. The timer ends it.
+                    // A guest that has suspended itself can wake up, so it does not count as stopped. The lease timer
+                    // (`guard/lease.rs`) kills its hypervisor.
                     Ok("running" | "finish-migrate" | "suspended") | Err(_) => {}
                     Ok(_) => return true,
                 }

@@ -45,7 +45,8 @@ impl Session {
         // An answer or event for the previous client can precede the greeting.
         while !matches!(session.message()?, Message::Greeting) {}
 
-        // It can also follow the greeting, if that client has left during a command. The id tells the answers apart.
+        // An answer for the previous client can also follow the greeting, if that client has left during a command. A
+        // unique request id identifies the answer for this session.
         let number = MONITOR_SESSIONS.fetch_add(1, Ordering::Relaxed);
         let id = format!("{}-{number}", std::process::id());
         let request = Request::new(&QmpCapabilities {}).with_id(&id);
@@ -59,8 +60,8 @@ impl Session {
         }
     }
 
-    /// Begins a session with a guest agent. The channel may still hold parts of an earlier session, in both directions;
-    /// `id` tells this one from those.
+    /// Begins a session with a guest agent. The channel may still hold parts of an earlier session, in both directions.
+    /// The agent echoes `id`, and all answers before that echo are skipped.
     pub(crate) fn agent(stream: UnixStream, limit: Duration, id: u32) -> io::Result<Session> {
         let mut session = Session::new(stream, limit)?;
         session.client.stream().write_all(&[AGENT_MARK])?;
@@ -98,7 +99,7 @@ impl Session {
             .to_owned())
     }
 
-    /// Returns QEMU's name for the status of a job, or none if there is no such job.
+    /// Returns QEMU's name for the status of a job, or `None` if there is no such job.
     pub(crate) fn job_status(&mut self, id: &str) -> io::Result<Option<String>> {
         Ok(self
             .execute(&QueryJobs {})?

@@ -60,7 +60,7 @@ impl Switch {
         Ok(())
     }
 
-    /// Handles the answer to the pending step. Returns none if no step is pending.
+    /// Handles the answer to the pending step. Returns `None` if no step is pending.
     pub(super) fn advance(&mut self, answer: Result<(), String>) -> Option<Progress> {
         let next = self.pending.take()? + 1;
         Some(match (answer, self.settling.steps.get(next)) {

@@ -45,6 +45,7 @@ fn authority_line(authority: &str) -> String {
     format!("\ncert-authority,from=\"{HOST_IN_GUEST}\" {authority}\n")
 }
 
+/// Builds the content of the seed disk. `authority` is the public ssh key whose certificates may log in as root.
 fn disk(seed: &Seed, authority: Option<&str>, cards: &[NetworkCard]) -> io::Result<Vec<u8>> {
     let mut disk = Cursor::new(vec![0; SEED_BYTES]);
     let options = fatfs::FormatVolumeOptions::new()

@@ -5,10 +5,11 @@ use serde_json::{Map, Value, json};
 
 use crate::launch::NetworkCard;
 
-/// Metric of the first LAN's default route. DHCP clients give that of the private network 100 or more.
+/// Base of the metrics of the LANs' default routes. DHCP clients give the default route of the private network a metric
+/// of 100 or more, so the route of a LAN wins.
 const METRIC_FIRST: usize = 50;
 
-/// Returns the network configuration in version 2, or none for a guest without a LAN.
+/// Returns cloud-init's network configuration in version 2, or `None` for a guest without a LAN.
 pub(super) fn config(cards: &[NetworkCard]) -> Option<String> {
     let ethernets: Map<String, Value> = cards
         .iter()
@@ -22,7 +23,8 @@ pub(super) fn config(cards: &[NetworkCard]) -> Option<String> {
 }
 
 fn ethernet(index: usize, card: &NetworkCard) -> (String, Value) {
-    // `set-name` would rename a card even in a boot that still has the last configuration, which then misses it.
+    // The name is only a key, and `set-name` is left out on purpose. It would rename the card even in a boot that still
+    // uses the previous configuration, which would then not find the card.
     let name = format!("eth{index}");
     let mac = MacAddress(card.mac).to_string();
     let mut ethernet = json!({ "match": { "macaddress": mac }, "dhcp4": true });
@@ -43,7 +45,7 @@ fn ethernet(index: usize, card: &NetworkCard) -> (String, Value) {
                 ethernet["routes"] = json!([route]);
             }
         }
-        // Servers reserve addresses by the hardware address.
+        // DHCP servers reserve addresses by MAC address, so the guest must send that as its client id.
         None => {
             ethernet["dhcp-identifier"] = json!("mac");
             ethernet["dhcp4-overrides"] = json!({ "route-metric": metric });
