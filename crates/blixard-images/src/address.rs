@@ -128,6 +128,8 @@ fn has_broken_password(text: &str, parsed: Option<&Url>) -> bool {
             .find(['/', '?', '#'])
             .unwrap_or(after_scheme.len()),
     );
+    // In `user:12/34@host/file`, the parser takes `user:12` for a host and a port. Only an IP address or `localhost` is
+    // certain to be a real host.
     let is_host = parsed.is_some_and(|url| {
         url.username().is_empty() && url.domain().is_none_or(|name| name == "localhost")
     });
@@ -138,7 +140,7 @@ fn has_broken_password(text: &str, parsed: Option<&Url>) -> bool {
             .is_some_and(|(_, after)| after.contains('/'))
 }
 
-/// Turns the address of the page that a code host shows about a file into that of the file.
+/// Turns the URL of a file's web page on GitHub, Hugging Face or GitLab into the URL of the raw file.
 fn file_of_page(mut url: Url) -> Url {
     let mut segments: Vec<&str> = url.path().split('/').collect();
     let (at, direct) = match (url.host_str(), &segments[..]) {

@@ -1,4 +1,4 @@
-//! Recognises a hybrid CD. It boots as a disk, so only its content tells.
+//! Recognises a hybrid CD: an ISO image that also boots as a disk. Only the ISO 9660 signature tells it from a disk.
 
 use std::time::Duration;
 

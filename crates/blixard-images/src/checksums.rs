@@ -21,7 +21,8 @@ impl Checksum {
         (is_supported(algorithm) && matches!(bytes.len(), 32 | 64)).then_some(Self(bytes))
     }
 
-    /// Returns the hash of a file and an expected one, unless the file has one of the `expected` hashes.
+    /// Returns `None` if the file has one of the `expected` hashes. Otherwise returns its real hash and an expected
+    /// hash of the same algorithm, for the error message.
     pub(crate) fn mismatch(expected: &[Self], path: &Path) -> io::Result<Option<(Self, Self)>> {
         let mut mismatch = None;
         for bytes in [64, 32] {
@@ -42,7 +43,8 @@ impl Checksum {
     }
 }
 
-/// BLAKE2 and SHA-3 hashes have the same lengths, so a line that names its algorithm is checked.
+/// Returns true for a name of SHA-256 or SHA-512. The length of a hash is not enough, because BLAKE2 and SHA-3 hashes
+/// have the same lengths.
 fn is_supported(algorithm: &str) -> bool {
     let name = algorithm.trim().to_ascii_lowercase().replace('-', "");
     matches!(
@@ -132,9 +134,10 @@ impl Line {
 /// Hashes of which a file must have one.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Expected {
-    /// Several if the list has several algorithms without naming them.
+    /// There are several hashes if the list has lines of several algorithms for the file, without naming the
+    /// algorithms.
     pub(crate) hashes: Vec<Checksum>,
-    /// Path in the list, if it is not that of the file.
+    /// Path of the chosen line, if it differs from the file's path, so that the line may be about another file.
     pub(crate) listed_as: Option<String>,
 }
 
@@ -219,9 +222,9 @@ impl List {
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Likeness {
     is_same_file: bool,
-    /// Number of equal names at the end.
+    /// Number of equal components at the ends of both paths.
     names: usize,
-    /// True if the listed path has no further names.
+    /// True if these components are the whole listed path.
     is_whole: bool,
 }
 

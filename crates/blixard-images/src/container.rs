@@ -8,6 +8,7 @@ pub const SSH_PORT: u16 = 65022;
 
 /// Returns the kernel's command line for a container with this digest of its settings, which Docker calls its id.
 pub fn cmdline(id: &str) -> String {
-    // A kernel reports errors about hardware that a microvm lacks. Init shows later ones again.
+    // `loglevel=3` hides the kernel's errors about hardware that a microvm lacks. The guest's init raises the level
+    // again, so that later errors are shown.
     format!("{}{id} loglevel=3", Manifest::CONTAINER_MARK)
 }

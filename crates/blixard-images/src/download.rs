@@ -287,6 +287,8 @@ impl Download {
         Ok(self.file.metadata()?.len())
     }
 
+    /// Returns the file with the `ETag` or `Last-Modified` value of the download. Without it, a download cannot be
+    /// continued.
     fn version_path(&self) -> PathBuf {
         self.path.with_extension("version")
     }
@@ -313,7 +315,7 @@ impl Download {
         ));
     }
 
-    /// Repeats requests until the file is complete. Failures count only while the file does not grow.
+    /// Repeats requests until the file is complete. The count of failures starts again whenever the file has grown.
     async fn complete(&mut self, remote: &Remote, list: Option<&List>) -> anyhow::Result<()> {
         let http = Http::new(&self.downloader, list.is_some())?;
         let mut failures = 0;
@@ -340,7 +342,8 @@ impl Download {
             None => answer.response.content_length(),
         };
 
-        // Nothing that has arrived earlier is given up for a page of a broken mirror.
+        // A broken mirror may answer with a web page. Check for that before the file is truncated, so that the content
+        // of earlier attempts survives.
         let mut piece = answer.chunk().await?;
         if start == 0 {
             answer.ensure_no_page(piece.as_deref().unwrap_or_default())?;
@@ -430,7 +433,7 @@ impl Download {
         is_verified: bool,
     ) -> anyhow::Result<(DownloadResponse, u64)> {
         let version = fs::read_to_string(self.version_path()).ok();
-        // The last byte is requested again, so that a complete file is an ordinary case.
+        // The last byte is requested again, so that the range is valid even if the file is already complete.
         if let Some((version, last)) = version.zip(self.bytes()?.checked_sub(1)) {
             let answer = remote
                 .get(
@@ -445,7 +448,7 @@ impl Download {
             let is_same = versions.is_empty() || versions.contains(&version);
             match content_range(&answer) {
                 Some((start, _)) if start <= last && is_same => return Ok((answer, start)),
-                // The server has ignored the version, and its file has changed.
+                // The server has ignored `If-Range`, and its file has changed. The whole file is requested below.
                 _ if matches!(answer.response.status().as_u16(), 206 | 416) => {}
                 _ => return Ok((answer, 0)),
             }
@@ -514,8 +517,9 @@ fn content_range(answer: &DownloadResponse) -> Option<(u64, Option<u64>)> {
     Some((start.parse().ok()?, rest.split_once('/')?.1.parse().ok()))
 }
 
-/// Returns the values that identify this version of the file, the best first. Mirrors share the time of a file but not
-/// its tag. The time is less exact, so it comes first only if a hash verifies the result.
+/// Returns the `ETag` and `Last-Modified` values that identify this version of the file, the better one first. Mirrors
+/// agree on the modification time of a file, but not on its `ETag`. The time is less exact, so it comes first only if a
+/// hash verifies the result.
 fn versions_of(answer: &DownloadResponse, is_verified: bool) -> impl Iterator<Item = String> {
     let tag = answer.header(ETAG).filter(|tag| !tag.starts_with("W/"));
     let time = answer.header(LAST_MODIFIED);

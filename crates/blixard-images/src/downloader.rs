@@ -12,7 +12,7 @@ use blixard_core::ErrorCode;
 use crate::address::Address;
 use crate::error::ImageError;
 
-/// Time limit for the addresses of a server.
+/// Time limit for the DNS lookup of a server.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Something that the user of a download should see.
@@ -58,7 +58,7 @@ pub enum Event<'a> {
 /// Settings for downloads. Clones share their receiver.
 #[derive(Clone)]
 pub struct Downloader {
-    /// Without a value, all files go to the user's cache.
+    /// Folders of the node that downloads. With `None`, a user downloads, and all files go to that user's cache.
     node: Option<NodeFolders>,
     is_allowed: Option<Arc<dyn Fn(SocketAddr) -> bool + Send + Sync>>,
     observer: Arc<dyn Fn(Event<'_>) + Send + Sync>,
@@ -133,8 +133,8 @@ impl Downloader {
         Ok(folder.join(&hash.to_hex()[..32]))
     }
 
-    /// Returns the addresses at which a server may be reached, or none if any may be. The list is empty for a name that
-    /// has no address here, which a proxy may still know.
+    /// Returns the allowed IP addresses of a server, or `None` if this downloader has no restriction. The list is empty
+    /// for a name that does not resolve on this host, but that a proxy may still resolve.
     ///
     /// # Errors
     /// When no address of the server is allowed.

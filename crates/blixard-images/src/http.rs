@@ -22,7 +22,7 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 const REDIRECTS_MAX: usize = 10;
 /// Failed attempts in a row, before a download gives up.
 pub(crate) const ATTEMPTS_MAX: u32 = 6;
-/// Wait after the first of them. It doubles each time.
+/// Wait after the first failed attempt. It doubles with each further failure.
 const RETRY_WAIT: Duration = Duration::from_millis(250);
 /// Longest wait that a server may ask for.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(120);
@@ -71,6 +71,7 @@ impl RequestError {
         } else {
             Cause::Other
         };
+        // A bad certificate is final, unless it is a mirror's: the next redirect may lead to another mirror.
         Self::new(reason, cause, cause != Cause::Certificate || is_redirected)
     }
 }
@@ -140,6 +141,7 @@ impl DownloadResponse {
         )
     }
 
+    /// Converts a response with an unwanted status into an error, and decides whether a retry may succeed.
     fn refusal(&self) -> RequestError {
         let status = self.response.status();
         let is_transient = match status.as_u16() {
@@ -180,7 +182,8 @@ impl DownloadResponse {
     }
 }
 
-/// The checked addresses of servers. The client connects to these, so that no second answer of DNS can lead elsewhere.
+/// DNS resolver with the addresses that have passed the downloader's check, by host name. The client connects to these
+/// addresses, so that a second DNS answer cannot lead it to a forbidden one (DNS rebinding).
 #[derive(Clone, Default)]
 struct CheckedAddresses(Arc<Mutex<BTreeMap<String, Vec<SocketAddr>>>>);
 
@@ -265,8 +268,10 @@ impl Http {
         self.send(&Method::GET, address, headers).await
     }
 
-    /// Sends a request, and follows redirects. Only the requested server gets the header `Authorization`. reqwest would
-    /// pass a signed query on in `Referer`, and not tell whether a failure is that of a mirror.
+    /// Sends a request, and follows redirects. Only the requested server gets the header `Authorization`.
+    ///
+    /// reqwest's own handling of redirects is not used. It would pass a signed query on in `Referer`, and would not
+    /// tell whether a mirror has caused a failure.
     pub(crate) async fn send(
         &self,
         method: &Method,
@@ -387,7 +392,7 @@ pub(crate) async fn text(
     text.with_context(|| format!("download {address}"))
 }
 
-/// Repeats an attempt as long as its failure may pass.
+/// Repeats an attempt after transient failures, up to `attempts_max` attempts in all.
 pub(crate) async fn with_retries<T, F: Future<Output = anyhow::Result<T>>>(
     downloader: &Downloader,
     attempts_max: u32,

@@ -44,7 +44,8 @@ pub fn built_in_entry(name: &ImageName) -> Option<Entry> {
 }
 
 impl Entry {
-    /// Returns the entry that a name with this one stands for on an architecture. The entries of a user stay as they are.
+    /// Returns the built-in entry `NAME-ARCHITECTURE` if there is one, and otherwise this entry. An entry from a user's
+    /// list is never replaced.
     pub fn for_architecture(self, name: &ImageName, architecture: Architecture) -> Self {
         let other = format!("{name}-{architecture}").parse().ok();
         let other = other.filter(|_| self.is_built_in);
@@ -179,7 +180,7 @@ impl Library {
     /// the entries of a name.
     ///
     /// # Errors
-    /// When the source is neither, or the checksum is none.
+    /// When the source is neither a URL nor a known name, or the checksum is invalid.
     pub async fn locate(
         &self,
         source: &str,

@@ -45,6 +45,7 @@ pub struct Entry {
     pub(crate) url: Located,
     /// Hash of the file, or URL of a list of hashes.
     pub(crate) checksum: Option<Located>,
+    /// Publisher whose index names the current release. `url` and `checksum` are then only the fallback.
     pub(crate) follow: Option<Publisher>,
     /// Without a value, the image's boot loader decides.
     pub(crate) architecture: Option<Architecture>,
@@ -62,7 +63,7 @@ pub struct Entry {
 pub(crate) struct List {
     /// URLs of further lists. Only those in the user's own list count.
     pub(crate) include: Vec<Located>,
-    /// URL of an archive of Debian. The same holds for it.
+    /// URL of a Debian archive. Only the value in the user's own list counts.
     pub(crate) debian_mirror: Option<Located>,
     pub(crate) images: BTreeMap<ImageName, Entry>,
 }

@@ -5,6 +5,7 @@ pub fn without_secrets(text: &str) -> String {
     let (scheme, rest) = text.split_at(text.find("://").map_or(0, |at| at + 3));
     let (path, query) = rest.split_once(['?', '#']).unwrap_or((rest, ""));
     match path.rsplit_once('@') {
+        // A plain name or path has neither a password nor a parameter.
         _ if scheme.is_empty() && !text.contains([':', '=']) => text.to_owned(),
         // This is either a password with `?` in it, or a query with `@` in it.
         _ if query.contains('@') => format!("{scheme}(hidden)"),

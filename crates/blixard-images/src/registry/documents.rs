@@ -158,7 +158,8 @@ impl Document {
     }
 }
 
-/// Returns the entry of an index for an architecture. Among variants, the one for the most processors wins.
+/// Returns the entry of an index for an architecture. Among variants, the lowest wins, because it runs on the most
+/// CPUs.
 pub(super) fn choose(
     entries: &[Descriptor],
     architecture: Architecture,
@@ -166,7 +167,7 @@ pub(super) fn choose(
     let wanted = architecture.to_string();
     let fitting = entries.iter().filter(|entry| match &entry.platform {
         Some(platform) => platform.os == "linux" && platform.architecture == wanted,
-        // The settings of such an entry name its platform.
+        // An entry without a platform may fit: only the image's settings name its platform.
         None => true,
     });
     let best = fitting.min_by_key(|entry| {

@@ -171,7 +171,8 @@ impl Repository {
             .await
     }
 
-    /// Returns an index or manifest. Docker Hub counts each download of one as a pull, so a user's cache keeps the last.
+    /// Returns an index or manifest. Docker Hub counts each download of such a document against its pull limit. So a
+    /// user's cache keeps the last copy, which is used while a `HEAD` request shows the same digest.
     async fn manifest(&self, version: &str, digest: Option<&Digest>) -> anyhow::Result<Vec<u8>> {
         let path = format!("manifests/{version}");
         if !self.downloader.is_of_user() {
@@ -193,7 +194,8 @@ impl Repository {
         Ok(content)
     }
 
-    /// Asks for the digest of a document without its content. After a failure, the download of the document explains it.
+    /// Asks for the digest of a document without its content. Returns `None` after any failure: the caller then
+    /// downloads the document, and that request reports the error.
     async fn present_digest(&self, remote: &Remote) -> Option<Digest> {
         let answer = self.send(&Method::HEAD, remote).await.ok()?;
         answer.header(CONTENT_DIGEST)?.parse().ok()

@@ -59,7 +59,8 @@ fn is_file_name(text: &str) -> bool {
 }
 
 impl Reference {
-    /// Returns true if a text is meant as a reference. It must name its registry, so that a mistyped path goes to none.
+    /// Returns true if a text is meant as a reference. The text must name its registry or begin with `docker://`, so
+    /// that a mistyped file path is not sent to Docker Hub.
     pub fn is_meant(text: &str) -> bool {
         let text = text.trim();
         let has_registry = text

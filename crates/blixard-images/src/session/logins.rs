@@ -29,7 +29,7 @@ pub(super) async fn find(downloader: &Downloader, registry: &str) -> Option<Dock
     };
     let key = key.to_owned();
 
-    // The runtime would wait at its end for a blocking task whose program hangs.
+    // This is a plain thread, because Tokio's shutdown would wait for a blocking task whose credential program hangs.
     let (sender, found) = oneshot::channel();
     std::thread::spawn(move || sender.send(docker_credential::get_credential(&key)));
 

@@ -1,7 +1,7 @@
 //! Logs in to a registry when it asks for that, and again when a token has expired.
 //!
 //! A registry refuses a request with a challenge. `Basic` asks for the password itself. `Bearer` names a server that
-//! gives a token for the password, or for nothing if the image is public.
+//! gives a token in exchange for the password, or without a login if the image is public.
 
 mod logins;
 
@@ -36,7 +36,7 @@ pub(crate) struct Session {
 #[derive(Deserialize)]
 struct TokenAnswer {
     token: Option<String>,
-    /// The name that OAuth has for it.
+    /// OAuth's name for `token`.
     access_token: Option<String>,
 }
 
@@ -149,7 +149,7 @@ impl Session {
         service: Option<&str>,
         login: Option<&DockerCredential>,
     ) -> anyhow::Result<String> {
-        // The scope of a challenge could ask for more than this pull needs.
+        // The scope in the challenge is ignored, because it could ask for more rights than this pull needs.
         let scope = format!("repository:{}:pull", self.repository);
         let mut fields = vec![("scope", scope.as_str())];
         fields.extend(service.map(|service| ("service", service)));
