@@ -244,8 +244,8 @@ impl Lab {
         Ok(())
     }
 
-    /// Gives a host the uplink of a home: a rate limit for what it sends, in a modem with a buffer of half a second.
-    /// A limit on the host's own device would not do, because the kernel's TCP keeps a local queue short.
+    /// Limits the rate at which a host sends, like a home's modem with a buffer of half a second. A limit on the host's
+    /// own device would not build up such a queue, because the kernel's TCP keeps a local queue short.
     ///
     /// # Errors
     /// Fails when the host's link has neither a delay nor losses.
@@ -340,6 +340,8 @@ impl Lab {
         self.add_addresses(host)
     }
 
+    /// Returns the name of the namespace with the bridges of all segments. Bridge `sN` is segment N, and port `pN`
+    /// leads to host N.
     fn hub(&self) -> String {
         format!("{}-hub", self.name)
     }

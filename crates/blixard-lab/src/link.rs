@@ -25,7 +25,7 @@ use super::ip;
 const BURST: &str = "256kb";
 /// Default time that a packet may wait on a link with a rate limit, before it is dropped.
 const QUEUE: Duration = Duration::from_millis(50);
-/// The same in the modem of a home.
+/// Time that a frame may wait in the emulated modem of `Lab::limit_uplink`, before further frames are dropped.
 const MODEM_QUEUE: Duration = Duration::from_millis(500);
 /// Buffer size for one frame: an Ethernet frame of 1500 bytes with its header fits.
 const FRAME_BYTES_MAX: usize = 2048;
@@ -187,6 +187,7 @@ impl Direction {
             return;
         }
 
+        // One byte takes 8000 ns at 1 Mbit/s. A rate of 0 means no limit, and so no time.
         let nanos = (frame.len() as u64 * 8000).checked_div(self.rate_mbit.into());
         self.idle_at = self.idle_at.max(now) + Duration::from_nanos(nanos.unwrap_or(0));
         self.frames

@@ -10,8 +10,8 @@ use anyhow::{Context, Result};
 
 use super::{Home, Lab, ip};
 
-/// First bytes of the addresses at which ports are opened. `miniupnpd` refuses reserved ranges, so this one is
-/// allocated. No packet of a lab reaches its owner.
+/// First bytes of the addresses at which ports are opened. `miniupnpd` refuses reserved ranges, so this is a real
+/// public range. No packet leaves a lab, so the range's owner gets none.
 const OUTSIDE: [u8; 3] = [11, 0, 0];
 
 /// Daemon on a host, which is killed when this value is dropped.

@@ -58,7 +58,7 @@ fn is_free(address: IpAddr, port: u16) -> bool {
 }
 
 fn reserve_block() -> Option<(UnixDatagram, Range<u16>)> {
-    // Every second thousand is left to the HTTP ports.
+    // Blocks lie only in every second range of 1000 ports. The ranges between them hold the HTTP ports.
     let mut firsts: Vec<u16> = PORTS
         .step_by(BLOCK_PORTS.into())
         .filter(|first| ((first - PORTS.start) / HTTP_PORT_OFFSET).is_multiple_of(2))

@@ -87,7 +87,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Gives a node a port at the present address of a lab's host. A process of the node keeps running.
+    /// Gives a node a port at the present address of a lab's host. If the node already runs, its process is not
+    /// touched.
     ///
     /// # Errors
     /// Fails when the host has no address.
