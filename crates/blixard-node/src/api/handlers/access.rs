@@ -68,6 +68,7 @@ pub(crate) async fn put_grant(
     let end = request
         .ttl_s
         .map(|ttl_s| now.plus_ms(ttl_s.saturating_mul(1000)));
+    // `GrantClient` covers only a permanent role for the whole cluster. Every other grant is a `TeamChange`.
     let change = match (request.project, end) {
         (None, None) => Change::GrantClient(Client {
             key,

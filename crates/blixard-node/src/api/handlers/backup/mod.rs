@@ -56,7 +56,8 @@ pub(crate) async fn add_target(
         state.check_new_target(&name, &target)?;
         Ok::<_, Rejection>(state.target(&name).is_ok())
     })?;
-    // The empty folder of a known target is a mount point, in which backups would only seem to be safe.
+    // A known target must still have its repository. If its folder is empty, its file system is probably not mounted,
+    // and backups in a new repository there would only seem to be safe.
     let prepare = if is_known {
         Repository::find_again
     } else {
@@ -147,6 +148,8 @@ pub(crate) async fn verify(
     survey(server, &access, name, filter, true).await
 }
 
+/// Streams the backups on a target that match the filter and that the caller may see. With `reads_chunks`, it also
+/// verifies their content.
 async fn survey(
     server: Server,
     access: &Access,
@@ -220,7 +223,8 @@ pub(crate) async fn delete(
         )
     });
     if is_own && has_vm {
-        // Only the VM's node knows that no backup needs the chunks at this moment.
+        // The VM's node deletes the backup in a job, because only that node knows whether a running backup needs the
+        // same chunks.
         return server
             .add_job(context, entry.vm, JobKind::DeleteBackup(name, id))
             .await
@@ -235,7 +239,7 @@ pub(crate) async fn delete(
         Ok(store.manifest(id).ok().map(|manifest| manifest.vm.name))
     });
     let access = DataAccess::DeleteBackup(name.clone(), id, vm.await?);
-    // The deletion may take effect after its time limit, so the entry is made where it ends.
+    // The deletion may take effect after `call_target` has timed out, so the closure itself writes the audit entry.
     let store = entry.store.clone();
     let recorder = server.clone();
     let delete = move || {

@@ -54,7 +54,8 @@ async fn open(server: &Server, target: &TargetName, id: PointId) -> Result<OpenB
     server.call_target(target, read).await
 }
 
-/// Opens a backup for a client. Returns it with the owner of its image, if that has to be imported.
+/// Opens a backup, and checks that the client may use it. Also returns the project that will own the backup's image if
+/// the image has to be imported; `None` means that all projects share the image.
 async fn open_for(
     server: &Server,
     access: &Access,
@@ -88,7 +89,8 @@ fn new_name(backup: &OpenBackup, name: Option<VmName>) -> Result<Option<VmName>,
     Ok(Some(name))
 }
 
-/// Begins the operation that restores a backup. Returns a sentence for each thing that its new VM has to do without.
+/// Begins the operation that restores a backup. Returns a note for the user about each pool or device of the backup
+/// that the new VM will lack.
 pub(crate) async fn begin(
     server: &Server,
     context: RequestContext,
@@ -294,6 +296,7 @@ async fn import_file(
     });
 
     let (read, blob) = tokio::join!(read, image::store_upload(server, chunks));
+    // A blob with the wrong hash will never become part of an image, so its upload is released with `mark_used`.
     let is_whole = blob.as_ref().is_ok_and(|blob| blob.hash == file.part.hash);
     if !is_whole {
         server
@@ -394,10 +397,11 @@ async fn recover_from(
     survey.found.push(backup);
     let options = raft.read(|state| survey.options(state, vm.id))?;
 
-    // The import of an image may have taken hours.
+    // The disks may have returned since the request, because the import of an image may have taken hours.
     if options.problem.is_none() {
         return Err(CopiesFault::DisksAreBack(name.clone()).into());
     }
+    // The VM may leave a node that does not answer only if the user has asked for a recovery.
     let own = vm.placement.map(|at| at.node);
     if !request.recovers && own.is_some_and(|node| !survey.reachable.contains(&node)) {
         return Err(CopiesFault::OwnNodeIsSilent(name.clone()).into());
@@ -421,6 +425,7 @@ fn check_name(state: &blixard_core::State, name: &VmName) -> Result<(), Fault> {
     }
 }
 
+/// Checks that a backup fits the image of an existing VM, so that it can replace the VM's disks.
 fn check_image(state: &blixard_core::State, vm: &Vm, subject: &Subject) -> Result<(), Fault> {
     let is_same = state
         .images
@@ -429,7 +434,7 @@ fn check_image(state: &blixard_core::State, vm: &Vm, subject: &Subject) -> Resul
     if is_same && state.boot_mode(vm).cdrom == subject.boot_mode.cdrom {
         return Ok(());
     }
-    // The backup of a container brings its image back.
+    // A container may have changed its image since the backup. The restore then returns it to the backup's image.
     if state.has_stamps()
         && state.is_container(vm)
         && let Some(image) = subject.image_in(state)
@@ -454,7 +459,8 @@ fn original_or_copy(
         let policy = definition.backup.take();
         let snapshots = definition.snapshots;
         definition = definition.cloned_as(name.clone());
-        // The VM that takes over gets the new data, so it needs the backups.
+        // A copy that takes over from the original gets the future writes, so it keeps the schedules of backups and
+        // snapshots.
         if request.take_over {
             definition.backup = policy;
             definition.snapshots = snapshots;
@@ -500,7 +506,7 @@ fn definition_for(
         definition.firmware = Some(subject.boot_mode.firmware);
     }
 
-    // A backup has no CDs, apart from the VM's own image.
+    // A backup holds no CD images, apart from the VM's own image. Drives whose image the project lacks are emptied.
     for drive in &mut definition.hardware.cds {
         drive
             .image

@@ -123,7 +123,8 @@ fn view(server: &Server, plan: RecoveryPlan) -> Result<RecoveryView, Fault> {
     })
 }
 
-/// Leaves out the names that the client cannot decode. All other clients see each VM that would be lost.
+/// Leaves out VM names with a project if the client may be of a release that cannot decode them. All other clients see
+/// each VM that would be lost, whatever its project.
 fn readable(mut view: RecoveryView, access: &Access) -> Json<RecoveryView> {
     for node in &mut view.lost {
         node.vms

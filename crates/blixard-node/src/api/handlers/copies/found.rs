@@ -66,6 +66,7 @@ pub(super) async fn recover(
             restore_disk(server, unnamed, entry, volume, true).await?;
         }
     }
+    // One request id can name only one command. This command gets the id, and all others use `unnamed`.
     restore_disk(server, context, entry, own, true).await?;
     if !request.stays_off {
         let start = Change::StartVm(own.id.owning_vm());

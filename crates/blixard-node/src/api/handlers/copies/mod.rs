@@ -74,12 +74,13 @@ pub(crate) async fn recover(
 
     recovery.starts = !request.stays_off;
     if let RecoverySource::Point(RestoreSource::Backup(target, backup)) = recovery.source {
-        // The cluster may have lost the image too, which the backup has.
+        // The cluster may have lost the VM's image too. A restore imports the image from the backup first.
         let mut restore = BackupRestore::new(target, backup);
         restore.restart = recovery.starts;
         restore.recovers = true;
         restore::begin(&server, context, &access, id, restore).await?;
     } else {
+        // Refuse before the recovery begins if the node cannot read the entry of its trash.
         if let RecoverySource::Trash(entry) = recovery.source {
             let kept = server.inner.storage.queries.choose_at(recovery.node, entry);
             kept.await.map_err(|error| CopiesFault::UnreadableCopy {
@@ -99,7 +100,8 @@ fn view_of_operation(server: &Server, id: OperationId) -> Option<blixard_api::Op
     raft.read(|state| Some(operation_view::view(state, state.operations.get(id)?)))
 }
 
-/// Returns the copy that a request means. Only a dry run that names no copy may have none.
+/// Returns the copy that the request names, or the best copy if it names none. Only a dry run that names no copy can
+/// get `None`.
 fn choose(
     vm: &Vm,
     options: &RecoveryOptions,

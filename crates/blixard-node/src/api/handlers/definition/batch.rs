@@ -19,7 +19,7 @@ use crate::api::state::Server;
 
 /// A step after its check.
 enum Checked {
-    /// It needs no command, or has had it in an earlier try.
+    /// The step has its result: it has failed, needs no command, or was carried out by an earlier try of the request.
     Done(Box<Result<VmStepView, Fault>>),
     /// It waits for the answer to its command.
     Awaits(Reply),
@@ -65,7 +65,7 @@ impl Writes {
         };
         match written {
             Ok(outcomes) => self.outcomes.extend(outcomes),
-            // This error would say that nothing was written.
+            // `NoLeader` would tell the client that nothing was written, but earlier commands of this batch were.
             Err(ConsensusError::NoLeader { reason }) if !self.outcomes.is_empty() => {
                 return Err(ConsensusError::Unknown { reason }.into());
             }
@@ -93,7 +93,9 @@ pub(crate) async fn run(
         let context = context.of_step(number);
         let mut checked = check(&server, context, &access, step.clone(), &mut writes.waiting).await;
         if may_become_valid(&checked) && writes.changes_state {
-            // The log could accept the step after the earlier ones, and some checks need a valid definition.
+            // The step is invalid now, but the waiting commands may make it valid, and the log would then accept it
+            // without the checks that need a valid definition. So take its command back, write the earlier commands,
+            // and check the step again.
             writes.waiting.pop();
             writes.write(&server, stop_at_failure).await?;
             if stop_at_failure && writes.outcomes.last().is_some_and(Result::is_err) {
@@ -110,7 +112,7 @@ pub(crate) async fn run(
         if has_failed && stop_at_failure {
             break;
         }
-        // Heartbeats share this thread.
+        // Yield now and then, so that a long batch does not delay the heartbeats that share this thread.
         tokio::task::coop::consume_budget().await;
     }
 
@@ -142,7 +144,7 @@ fn check_steps(steps: &[VmStep]) -> Result<(), Fault> {
             return Err(Fault::invalid_field(&field, text));
         }
     }
-    // A step is checked before the earlier ones have changed its VM.
+    // A VM may have only one step, because a step is checked before the earlier steps are applied.
     let mut names = BTreeSet::new();
     for step in steps {
         if !names.insert(step.name()) {

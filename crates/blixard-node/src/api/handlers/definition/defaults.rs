@@ -16,7 +16,8 @@ use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
 use crate::api::messages::response::Json;
 use crate::api::state::Server;
 
-/// Lists whose items have defaults of their own.
+/// Fields with lists whose items are each merged with the default item. Any other list of the caller replaces the
+/// default list.
 const MERGED_LISTS: [&str; 1] = ["network_cards"];
 
 pub(crate) async fn show(
@@ -120,7 +121,8 @@ async fn needs_of(
         ))
     });
     match image {
-        // The library has only bootable disks, so a kernel has the name of an entry by chance.
+        // The library lists only bootable disks. If a kernel image has the name of an entry, that is a coincidence, and
+        // the entry's sizes do not apply.
         Some((Manifest::Kernel { .. }, ..)) => return needs,
         Some((Manifest::Disk(disk), mode, image)) => {
             let content = open_disk(server, context, image);

@@ -67,7 +67,7 @@ fn view(state: &blixard_core::State, vm: &Vm, access: &Access) -> DefinitionView
     view
 }
 
-/// Leaves out the rules that name a project, for a client that cannot read them.
+/// Leaves out the `allow` rules that name a project, if the client may be of a release that cannot decode them.
 fn hide_crossing_rules(definition: &mut VmDefinition, access: &Access) {
     if access.is_unaware() {
         for card in &mut definition.network_cards {
@@ -76,7 +76,8 @@ fn hide_crossing_rules(definition: &mut VmDefinition, access: &Access) {
     }
 }
 
-/// Keeps the rules that such a client has not seen.
+/// Adds the rules that `hide_crossing_rules` has hidden from the client to its new definition, so that the client does
+/// not delete them unknowingly.
 fn keep_crossing_rules(new: &mut VmDefinition, present: &VmDefinition, access: &Access) {
     if !access.is_unaware() {
         return;
@@ -128,7 +129,8 @@ pub(super) struct Remarks {
     warnings: Vec<String>,
     /// Path of the field for which the definition is rejected.
     field: Option<String>,
-    /// True if the definition is rejected, for a reason that the change of another VM can end.
+    /// True if the definition is rejected now, but a change of another VM could make it valid. A batch then checks the
+    /// definition again after its earlier steps.
     pub(super) may_become_valid: bool,
 }
 
@@ -234,7 +236,8 @@ pub(super) async fn prepare_put(
             .as_ref()
             .is_ok_and(|plan| plan.differences().is_empty());
     if !is_unchanged && !request.dry_run {
-        // Apply repeats a rejection, and records it in the audit trail.
+        // A rejected definition is proposed too. The state machine rejects it again, and records that in the audit
+        // trail.
         return Ok(Put::Write(Box::new(change), remarks));
     }
     if !is_unchanged {

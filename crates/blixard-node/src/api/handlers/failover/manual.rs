@@ -138,6 +138,7 @@ async fn choose(
         ask_for_points(server, group, own_node),
         ask_for_points(server, group, nodes)
     );
+    // True if the node that the group would leave (`from`) answers.
     let from_answers = own.values().any(|answer| *answer != ReplicaAnswer::Silent);
     let plan = raft
         .read(|state| state.plan_failover(group, from_answers, &answers))

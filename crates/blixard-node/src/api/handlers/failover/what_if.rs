@@ -17,7 +17,7 @@ use crate::api::messages::request::{Freshness, Query};
 use crate::api::messages::response::Json;
 use crate::api::state::Server;
 
-/// VMs whose replicas are asked for at once.
+/// Maximum number of VMs whose replicas are queried concurrently.
 const AT_ONCE_MAX: usize = 32;
 
 #[derive(Deserialize, JsonSchema)]
@@ -111,6 +111,7 @@ pub(crate) async fn show(
             if !vm.should_run() || planned.contains(&vm.id) {
                 continue;
             }
+            // `gaps` has an entry only for a VM with HA. The entry is `None` if the VM is protected.
             let reason = match gaps.remove(&vm.id) {
                 None => "it has no --ha".to_owned(),
                 Some(Some(gap)) if has_majority => gap.reason,

@@ -44,8 +44,8 @@ impl EventQuery {
             && self.node.is_none_or(|node| event.what.node() == Some(node))
     }
 
-    /// Continues after the event with this number. `last` limits only the events at the beginning of a stream. Later it
-    /// would drop some of those that happen at once.
+    /// Continues after the event with this number. `last` applies only to the first batch of a stream: in later batches
+    /// it would drop events whenever many happen at once.
     fn continue_after(&mut self, number: u64) {
         self.after = self.after.max(number);
         self.last = None;
@@ -84,7 +84,7 @@ fn is_visible(state: &ClusterState, access: &Access, event: &Event, is_named: bo
             && (access.is_cluster_wide() || *access.name_of_image(state, image) == image.name)
             && (access.is_cluster_wide() || event.at >= image.added_at);
     }
-    // The state of the hosts explains that of a project's VMs.
+    // A client of a project also sees nodes come and go, because these events explain what happens to its VMs.
     access.is_cluster_wide()
         || matches!(
             event.what,

@@ -1,6 +1,7 @@
 //! Begins and carries out the download of an image, from a URL or from a registry of containers.
 //!
-//! The steps of a download are those of `blixard-client`, which a client takes for what no node can download.
+//! The steps of a download are implemented in `blixard-client`. A client runs the same steps itself for a source that
+//! no node can download.
 //!
 //! Each operation has a folder of its own, so a node that restarts continues its file. The secrets of a URL are only in
 //! the memory of the node that has got the request.
@@ -29,7 +30,8 @@ fn failure(code: ErrorCode, message: impl Display) -> Fault {
     Fault::with_code(FaultKind::Conflict, code, message)
 }
 
-/// Converts the error of a download. An operation stores only a message, so that gets the advice too.
+/// Converts the error of a download. An operation stores only the message of a fault, so the advice is appended to the
+/// message too.
 fn fault_of(error: anyhow::Error) -> Fault {
     let Some(known) = ImageError::find_in(&error) else {
         return failure(ErrorCode::DownloadFailed, format!("{error:#}"));
@@ -75,7 +77,7 @@ pub(crate) async fn begin(
 
     let change = Change::Operation(id, OperationChange::Download(download));
     let result = server.change(context, change).await;
-    // After an unknown outcome, the operation may run.
+    // The secret stays after an unknown outcome, because the operation may have begun.
     if result
         .as_ref()
         .is_err_and(|fault| fault.kind != FaultKind::Unknown)
@@ -168,7 +170,8 @@ pub(crate) fn remove_ended(server: &Server) {
     let server = server.clone();
     tasks::bulk().spawn_blocking(move || {
         let inner = &server.inner;
-        // The node may have the secret of an operation before it has its record.
+        // `None` means that the state has no such operation. Its secret then stays, because `begin` stores the secret
+        // before the operation is committed.
         let runs_here = |id| {
             inner.raft.read(|state| {
                 let operation = state.operations.get(id)?;
@@ -292,7 +295,7 @@ async fn fetch(
         Ok((fetched, origin.listed_architecture()))
     };
 
-    // The download writes to its file without a thread of its own, which must not delay consensus.
+    // The download makes blocking writes to its file, so it runs on the bulk runtime, where it cannot delay consensus.
     let cancel = CancellationToken::new();
     let _cancel_on_drop = cancel.clone().drop_guard();
     let fetched = tasks::bulk()
