@@ -268,7 +268,7 @@ fn a_rebalancing_makes_few_moves_and_gives_their_reasons() {
 fn a_host_that_has_returned_without_capacity_is_the_fullest() {
     let mut world = World::of("1: 1024\n2: 1024");
     let shrunk = world.state.nodes.get_mut(&NodeId(2)).unwrap();
-    shrunk.capacity.vcpus = 0;
+    shrunk.capacity.physical.vcpus = 0;
 
     let plan = text(&world.state.plan_rebalancing(&world.present()));
     assert_eq!(plan.len(), 1, "{plan:?}");
