@@ -239,7 +239,7 @@ const SETTINGS: &[(&str, Kind, &str)] = &[
     // Off by default, because it publishes the node's addresses to the whole world.
     ("enable_dht_discovery", Kind::Switch, "false"),
     ("dht_bootstrap", Kind::List, "[]"),
-    // About as much as one processor can encrypt twice.
+    // About as much as one CPU can forward: each packet is decrypted and encrypted again.
     ("carry_mbit", Kind::Number, "1000"),
     ("relay.mode", Kind::Text, "'custom'"),
     ("relay.urls", Kind::List, "[]"),
@@ -385,7 +385,8 @@ impl Layers {
     ) -> anyhow::Result<Self> {
         for (key, kind, _) in SETTINGS {
             let name = format!("BLIXARD_{}", key.to_ascii_uppercase().replace('.', "_"));
-            // An empty list replaces that of the file. Other empty variables count as unset.
+            // An empty variable for a list or map replaces the value from the file. Other empty variables count as
+            // unset.
             if let Some(text) = variables(&name)
                 .filter(|text| !text.is_empty() || matches!(kind, Kind::List | Kind::Map))
             {

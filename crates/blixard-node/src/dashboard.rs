@@ -33,7 +33,7 @@ pub(crate) struct Dashboard {
     address: SocketAddr,
     url: Option<String>,
     tls: TlsAcceptor,
-    /// Hash of the certificate, if it is the node's own.
+    /// SHA-256 fingerprint of the node's self-signed certificate. `None` if `ui.certificate` is set.
     fingerprint: Option<String>,
     logins: Logins,
     tools: Option<ImageTools>,
@@ -125,7 +125,8 @@ impl Dashboard {
     /// Returns the URL of the dashboard, without a slash at its end. `own` has the addresses of this node.
     pub(crate) fn url(&self, own: &[SocketAddr]) -> String {
         let mut host = self.address.ip();
-        // A browser cannot use an unspecified address. The best other one is not on the loopback, and is IPv4.
+        // A browser cannot use an unspecified address, so the URL gets one of the node's addresses: preferably not a
+        // loopback address, and then preferably IPv4.
         if host.is_unspecified()
             && let Some(best) = own
                 .iter()

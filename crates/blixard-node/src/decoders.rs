@@ -108,8 +108,8 @@ pub fn raft_stream(bytes: &[u8]) -> Result<Vec<u8>, String> {
     block_on(blixard_consensus::reread_requests(bytes)).map_err(|error| error.to_string())
 }
 
-/// Decodes a request with compressed log entries. A node lets them expand to 16 MiB; the limit here is lower, so that
-/// other uses of memory show.
+/// Decodes a request with compressed log entries. A node lets them expand to 16 MiB. The limit here is lower, so that
+/// the expansion does not hide other large allocations from the tests.
 pub fn raft_append(bytes: &[u8]) -> Result<Vec<u8>, String> {
     blixard_consensus::reread_append(bytes, 16 << 10).map_err(|error| error.to_string())
 }

@@ -60,8 +60,9 @@ use signals::Signals;
 use tasks::Tasks;
 use upkeep::ThisNode;
 
-/// Folder of the driver, and that of the stored log.
+/// Folder in which the driver keeps the VMs.
 const VMS_DIR: &str = "vms";
+/// Folder of the stored log.
 const LOGS_DIR: &str = "logs";
 /// Maximum time for which a starting node waits for a leader before it reports that it is ready.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -265,7 +266,8 @@ impl Node {
             data,
             ..
         } = self;
-        // The process that recovers its cluster keeps running, and systemd would end it after this message.
+        // After a recovery of the cluster, the same process starts the node again. It must not send this message then,
+        // because systemd would end it.
         if core.raft.pending_rewrite().is_none() {
             // Without systemd this call does nothing.
             let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
@@ -281,7 +283,8 @@ impl Node {
             core.transfer_leadership().await;
         }
         core.close().await;
-        // No agent runs any more, so none takes the end of these guests for a failure.
+        // If the host shuts down, this ends the remaining guests. The agent has stopped by now, so it cannot take their
+        // end for a failure.
         let vms = data.path().join(VMS_DIR);
         let _ = blixard_runtime::tasks::blocking(move || {
             blixard_hypervisor::stop_guests_with_host(&vms)
@@ -368,7 +371,8 @@ async fn become_ready(
         signals,
         ..
     } = services;
-    // Tools connect as soon as they find the node. The tasks that keep these copies may be in a pause.
+    // Tools connect as soon as they find the node, so the access list and the peers of the documents must be current
+    // now. The tasks that update them may be pausing.
     let has_contact = *signals.contact.borrow();
     copies::update_access(&core.raft, &core.transport, has_contact);
     copies::update_document_peers(&core.raft, &core.documents, core.transport.id(), &[]);
@@ -401,8 +405,8 @@ async fn become_ready(
     Ok(registry)
 }
 
-/// Gives running guests the limits back that were turned off when their node's service stopped. A program calls this
-/// before anything that may wait or fail, such as [`Node::start`].
+/// Sets the cgroup limits of running guests again. Before systemd 254, a stop of the node's service deletes them. A
+/// program calls this before anything that may wait or fail, such as [`Node::start`].
 pub fn restore_limits(config: &NodeConfig) {
     if let Err(error) = blixard_hypervisor::restore_limits(&config.data_dir.join(VMS_DIR)) {
         tracing::warn!(error, "failed to restore the limits of running VMs");

@@ -1,4 +1,5 @@
-//! Tells the guards of running guests when a protection begins or ends. Later guards learn it from their launch.
+//! Tells the guards of running guests when the protection (HA) of their VM begins or ends. A guard that starts later
+//! learns of the protection at its launch.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +15,7 @@ use blixard_storage::driver_error;
 /// Shortest time between two reads of the state, and the wait before a request is repeated.
 const POLL_WAIT_MIN: Duration = Duration::from_millis(100);
 const RETRY_WAIT: Duration = Duration::from_millis(500);
-/// Guards that get their requests at once.
+/// Most guards that are asked at the same time.
 const AT_ONCE_MAX: usize = 16;
 
 impl Availability {
@@ -26,6 +27,7 @@ impl Availability {
         }
 
         let mut applied = raft.watch();
+        // Requests that guards have carried out. The state may keep listing a request, which must not be sent again.
         let mut done = BTreeMap::new();
         loop {
             applied.notice();
@@ -55,7 +57,8 @@ impl Availability {
         }
     }
 
-    /// Returns the request if the guard has carried it out, and the cluster knows all that it has to.
+    /// Sends a request to a guard, and reports a successful `Enforce` to the cluster. Returns the request if all of
+    /// that has succeeded, and `None` if it has to be repeated.
     async fn ask_guard(self, vm: VmId, request: GuardRequest) -> Option<(VmId, GuardRequest)> {
         let AvailabilityServices {
             me,
@@ -64,6 +67,7 @@ impl Availability {
             permit,
             ..
         } = &self.inner.services;
+        // Without a valid permit, the guard would pause its guest as soon as it enforces the lease.
         if matches!(request, GuardRequest::Enforce(..)) && self.left_ms() == 0 {
             return None;
         }

@@ -27,7 +27,7 @@ use parking_lot::{Mutex, MutexGuard};
 use blixard_agent::agent::Agent;
 use blixard_storage::Storage;
 
-/// Time in which the node of a replica has to name its point for a failover.
+/// Time in which the node of a replica has to tell the leader how recent that replica is, for a failover.
 const POINT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Modules that the protection uses.
@@ -51,7 +51,7 @@ pub(crate) struct Availability {
 struct Inner {
     services: AvailabilityServices,
     holder: HolderId,
-    /// End of the last permit.
+    /// End of the last permit, in milliseconds since the host's boot.
     end_ms: AtomicU64,
     /// Timeout of the watchdog while it runs, or zero.
     watchdog_ms: AtomicU64,
@@ -74,6 +74,7 @@ impl Availability {
         let mut random = HolderId([0; 16]);
         getrandom::fill(&mut random.0)
             .map_err(|error| anyhow::anyhow!("get random bytes: {error}"))?;
+        // A restarted node continues as the holder of the permit that its previous process has written.
         let (holder, end_ms) = match last {
             Some(permit) => (permit.holder, permit.end_ms),
             None => (random, 0),
@@ -147,7 +148,9 @@ impl LeaseHost for Availability {
         boot_time_ms()
     }
 
-    /// The leader also waits for the watchdog, which resets the host some time after the end of a permit.
+    /// The watchdog may need its whole timeout after the end of a permit to reset the host, and the leader must wait
+    /// that long too. So this asks for a lease that is longer by the timeout, and takes the timeout off the granted
+    /// length.
     fn renew(&self, mut wanted: LeaseRequest) -> BoxFuture<'_, Option<u64>> {
         let inner = &self.inner;
         let watchdog_ms = self.inner.watchdog_ms.load(Ordering::Relaxed);

@@ -14,10 +14,12 @@ use super::{Availability, AvailabilityServices};
 
 /// Length of the lease that a stopping node gets.
 pub(super) const LONG_LEASE_MS: u64 = 60_000;
-/// Time limit for getting it.
+/// Time limit for getting that lease from the leader.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time in which a guest has to shut down with its host, and the limit for that and its last point.
+/// Time in which a guest has to shut down when its host shuts down.
 const GUEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time limit of the whole handover: the guests' shutdown, the last sync of their replicas, and the wait for other
+/// nodes.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL: Duration = Duration::from_millis(50);
 /// Time by which the hosts of one UPS may differ when they begin to shut down.
@@ -27,7 +29,8 @@ const ASK_EVERY: Duration = Duration::from_millis(500);
 const ASKED_AT_ONCE_MAX: usize = 64;
 
 impl Availability {
-    /// Gets a lease that outlasts a restart of the node. If the host shuts down, it hands the VMs over instead.
+    /// Gets a lease that outlasts a restart of the node. If the whole host shuts down, this hands the VMs with HA over
+    /// instead: it stops their guests and syncs their replicas, so that they fail over without a loss of writes.
     pub(crate) async fn prepare_stop(&self) {
         let AvailabilityServices { me, raft, .. } = &self.inner.services;
         let mut vms: Vec<VmId> = raft.read(|state| {
@@ -37,6 +40,7 @@ impl Availability {
                 .map(|(vm, ..)| vm.id)
                 .collect()
         });
+        // Without a valid permit, these guests are paused already.
         if self.left_ms() == 0 {
             vms.clear();
         }
@@ -51,6 +55,7 @@ impl Availability {
             return;
         }
 
+        // With this flag, the next regular renewal asks for `LONG_LEASE_MS`.
         self.inner.is_stopping.store(true, Ordering::Relaxed);
         let granted = async {
             while self.left_ms() < LONG_LEASE_MS / 2 {
@@ -81,8 +86,8 @@ impl Availability {
         })
     }
 
-    /// Hands some VMs over. Then the node stays for the `dependents` whose hosts shut down at the same time, because
-    /// their guests would be paused without a majority.
+    /// Hands `vms` over. Then the node keeps running until the `dependents` have finished their own handovers. Their
+    /// hosts may shut down at the same time, and their guests would be paused if the cluster lost its majority.
     async fn prepare_shutdown(&self, vms: Vec<VmId>, dependents: &BTreeSet<NodeId>) {
         let AvailabilityServices { agent, storage, .. } = &self.inner.services;
         let begun = tokio::time::Instant::now();
@@ -127,7 +132,8 @@ impl Availability {
         }
     }
 
-    /// Shuts a guest down, and waits until its replicas have all its writes. It fails over when the lease ends.
+    /// Shuts a guest down, and waits until its replicas have all its writes. The VM fails over when this node's lease
+    /// ends.
     async fn hand_over(&self, vm: VmId) {
         let AvailabilityServices {
             driver, storage, ..

@@ -15,10 +15,10 @@ use blixard_agent::agent::list_with_halts;
 const FEED_EVERY: Duration = Duration::from_millis(500);
 /// Wait before a device that has failed is opened again.
 const RETRY_WAIT: Duration = Duration::from_secs(5);
-/// Interval at which its condition is compared with the state.
+/// Interval at which the watchdog's failure, if any, is compared with the cluster's record of it.
 const REPORT_EVERY: Duration = Duration::from_secs(1);
 
-/// A watchdog that is stopped with its task. After a crash of the node it keeps running.
+/// Stops the watchdog when its task is dropped. After a crash of the node, the watchdog keeps running.
 struct Running(Option<Watchdog>);
 
 impl Drop for Running {
@@ -34,7 +34,7 @@ impl Availability {
     pub(crate) async fn run_watchdog(self) {
         let AvailabilityServices { raft, watchdog, .. } = &self.inner.services;
         let Some(path) = watchdog else {
-            // An earlier process may have had one.
+            // An earlier process may have had a watchdog, and reported a failure of it. This clears that record.
             while raft.barrier().await.is_err() || !self.report_watchdog().await {
                 tokio::time::sleep(RETRY_WAIT).await;
             }
@@ -50,7 +50,8 @@ impl Availability {
         tokio::join!(self.feed_whenever_needed(path), report);
     }
 
-    /// Returns true if the cluster knows the condition of the watchdog.
+    /// Reports the watchdog's failure, or the end of a failure, to the cluster. Returns false if the report has to be
+    /// repeated.
     async fn report_watchdog(&self) -> bool {
         let AvailabilityServices { me, raft, .. } = &self.inner.services;
         let failure = self.failures_by_work().get(&Work::Watchdog).cloned();
@@ -105,6 +106,7 @@ impl Availability {
 
         let running = Running(Some(watchdog));
         while raft.read(|state| state.needs_lease(*me)) {
+            // If a protected guest still executes after the end of the permit, the feeding stops and the host is reset.
             if self.left_ms() > 0 || self.are_guests_halted().await {
                 running.0.iter().try_for_each(Watchdog::feed)?;
             }

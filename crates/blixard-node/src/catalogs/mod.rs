@@ -94,10 +94,10 @@ struct Inner {
     services: CatalogServices,
     /// Blobs of the images that this cluster publishes.
     published: watch::Sender<BTreeSet<BlobHash>>,
-    /// Held from a read of the catalog until `published` has it, so that no older list follows a newer one.
+    /// Held from a read of the catalog until `published` is updated, so that an older list never replaces a newer one.
     refreshing: tokio::sync::Mutex<()>,
     pulls: KeptFile<Pulls>,
-    /// Guards that keep the agent from removing images that are being pulled.
+    /// RAII guards that keep the agent from removing images that are being pulled.
     guards: Mutex<BTreeMap<ImageId, blixard_agent::agent::Importing>>,
     /// Reasons why pulls have failed. Each is kept until the next request for the image.
     failures: Mutex<BTreeMap<ImageId, String>>,
@@ -123,7 +123,7 @@ impl Catalogs {
         let catalogs = Self {
             inner: Arc::new(inner),
         };
-        // The guards have to exist before the agent's first check.
+        // The images of unfinished pulls must be protected before the agent first looks for unused images.
         catalogs.guard_pulls();
         Ok(catalogs)
     }
@@ -213,6 +213,7 @@ impl Catalogs {
         Ok(images)
     }
 
+    /// Reads the value of a catalog entry whose length is `bytes`. Returns `None` if it is too long or cannot be read.
     async fn record(
         &self,
         catalog: &DocumentName,

@@ -101,8 +101,8 @@ pub(crate) enum PullState {
 }
 
 impl Catalogs {
-    /// Starts to pull an image, or returns the state of its pull. With `is_again`, a client that waits for a pull
-    /// receives its failure instead of starting a new one.
+    /// Starts to pull an image, or returns the state of its pull. `is_again` is true if the client polls a pull that it
+    /// has started. If that pull has failed, the client then receives the failure, and no new pull starts.
     ///
     /// # Errors
     /// See [`PullError`].
@@ -135,7 +135,8 @@ impl Catalogs {
         let manifest = self.published_in(catalog, published).await?.manifest;
         let id = manifest.id();
         let (same, named) = self.inner.services.raft.read(|state| {
-            // From level 5 on, the images of projects make way for a shared one.
+            // From feature level 5 on, an image that belongs only to projects does not conflict with a pulled image,
+            // which all projects share.
             let is_in_the_way = |image: &&blixard_core::Image| {
                 state.level < blixard_core::FeatureLevel::FIFTH
                     || !state.teams.image_projects.contains_key(&image.id)
@@ -276,8 +277,8 @@ impl Catalogs {
         if raft.read(|state| state.images.contains_key(&id)) {
             return Ok(PullProgress::Added);
         }
-        // Registered before the first byte arrives. Otherwise the content could be collected as garbage. Another image
-        // may have the same content already, which would then be removed with that image.
+        // The image is registered before its first byte arrives, or its content could be collected as garbage. This is
+        // needed even if the content is complete: it may belong to another image, and would be removed with that image.
         images.keep(id, &pull.manifest).await?;
         if images.is_complete(&pull.manifest).await {
             return self.add(id, pull).await;
@@ -309,7 +310,8 @@ impl Catalogs {
     /// Queues the transfer of a pull or updates its sources, unless the pull has been cancelled meanwhile.
     async fn queue(&self, id: ImageId, pull: &Pull) -> anyhow::Result<()> {
         let holders = self.holders_of(&pull.catalog).await?;
-        // `end` records the failure before it removes the transfer, so it removes every transfer that is queued here.
+        // The lock on `failures` is held until the transfer is queued. `end` records a failure before it removes the
+        // transfer, so it either prevents this transfer or removes it.
         let failures = self.failures();
         if !failures.contains_key(&id) && self.inner.pulls.read().contains_key(&id) {
             self.inner.services.transfers.want(

@@ -25,7 +25,8 @@ impl Catalogs {
 
     async fn serve(self, connection: Connection) {
         let peer = EndpointId(*connection.remote_id().as_bytes());
-        // Must outlive a refusal: a dropped stream ends normally, and the client would miss the reason.
+        // The stream must stay open until a refusal has closed the connection. A dropped stream ends normally, and the
+        // client would miss the reason.
         let mut reply_stream = None;
         let shown = timeout(SECRET_TIMEOUT, async {
             let (send, mut recv) = connection.accept_bi().await.ok()?;

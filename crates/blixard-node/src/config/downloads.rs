@@ -25,7 +25,7 @@ impl DownloadsConfig {
             return Ok(None);
         };
         let address = Address::parse(text).context("downloads.debian_mirror")?;
-        // The node shows its settings without hiding this one.
+        // The node shows this URL in full among its settings, so it must have no secret.
         ensure!(
             !address.has_secret(),
             "downloads.debian_mirror: expected a URL without a login and a query"

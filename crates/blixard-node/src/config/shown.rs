@@ -15,6 +15,7 @@ impl Layers {
             .iter()
             .filter(|(_, (_, origin))| *origin != Origin::Default);
         let invalid = given.filter_map(|(key, (value, origin))| {
+            // Decodes each given value alone, on top of the defaults, to find the settings that cause an error.
             let mut alone = Self::defaults();
             alone
                 .values

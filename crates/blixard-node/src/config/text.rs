@@ -64,7 +64,8 @@ pub(super) fn parse(kind: Kind, text: &str) -> anyhow::Result<Value> {
     })
 }
 
-/// Replaces a leading `~` by the home folder. A path that exists stays: release 0.1.0 stored its data there.
+/// Replaces a leading `~` by the home folder. A path that exists with a literal `~` stays as it is, because release
+/// 0.1.0 stored its data there.
 pub(super) fn expand_home(path: PathBuf) -> PathBuf {
     match (path.strip_prefix("~"), std::env::home_dir()) {
         (Ok(rest), Some(home)) if !path.exists() => home.join(rest),

@@ -1,4 +1,4 @@
-//! Tries what this host can give to guests. The node reports the result to the cluster, and `doctor` shows it.
+//! Probes which features this host offers to guests. The node reports the result to the cluster, and `doctor` shows it.
 
 use std::ffi::OsString;
 use std::io;
@@ -16,7 +16,7 @@ use super::routes::routed_subnets;
 /// Beginning of the names of temporary folders, also of those of the driver.
 pub(super) const SCRATCH_PREFIX: &str = "probe-";
 
-/// Means to try this host. Clones share their results.
+/// Probes the hypervisor and the router of this host. Clones share their results.
 #[derive(Clone)]
 pub(crate) struct HostProbe {
     pub(super) driver: Arc<dyn VmDriver>,
@@ -28,7 +28,7 @@ pub(crate) struct HostProbe {
     can_route: Arc<Mutex<bool>>,
 }
 
-/// Starts a router with namespaces of its own. It ends with the connection and its last guest.
+/// Starts a router with namespaces of its own. The router ends once the connection is closed and it has no guest.
 pub(super) fn start_router(
     command: &[OsString],
     folder: &Path,
@@ -68,7 +68,7 @@ impl HostProbe {
             && let Err(StartError::Unsupported(reason) | StartError::Failed(reason)) =
                 self.try_router()
         {
-            // The router's own text has the next step.
+            // The router's error text says what to do, so it serves as the advice.
             host.add_lack(HostFeature::Router, "it does not start", &reason);
         }
         if let Some(host) = &mut hypervisor.abilities
@@ -95,7 +95,7 @@ impl HostProbe {
             .map_err(|error| StartError::Failed(format!("test the router: {error}")))?;
         let router = start_router(command, folder.path(), RouterConfig::default())?;
         *can_route = true;
-        // The router also ends with its folder.
+        // A failure does no harm: the router also ends when its folder is deleted.
         let _ = router.stop();
         Ok(())
     }
@@ -112,7 +112,7 @@ impl HostProbe {
                 .to_string_lossy()
                 .starts_with(SCRATCH_PREFIX)
             {
-                // What remains takes only a few bytes.
+                // A failure is ignored, because such a folder takes only a few bytes.
                 let _ = std::fs::remove_dir_all(entry.path());
             }
         }
@@ -149,7 +149,7 @@ pub(super) fn findings(hypervisor: &Hypervisor) -> Vec<Finding> {
         if [HostFeature::Kvm, HostFeature::Router].contains(feature) {
             continue;
         }
-        // Most VMs need none of these, and the others go to another host.
+        // This is no warning: most VMs need none of these features, and a VM that needs one is placed on another host.
         let says = format!(
             "this host {} ({reason}); for VMs that need it, {advice}",
             feature.absence()

@@ -16,11 +16,11 @@ pub(crate) struct Disks {
     pub(crate) stranded: Vec<(GroupName, String)>,
     /// VMs and volumes of this node that have neither a backup nor a whole replica.
     pub(crate) single_copies: Vec<GroupName>,
-    /// Those for which no node takes a replica.
+    /// VMs and volumes of this node that have fewer replicas than their settings ask for.
     pub(crate) few_replicas: Vec<GroupName>,
-    /// Their replicas that have fallen behind.
+    /// Replicas of this node's VMs and volumes that have fallen behind, each with the node that has it.
     pub(crate) behind: Vec<(GroupName, NodeId)>,
-    /// Findings about the backups of its VMs.
+    /// Findings about the backups of this node's VMs.
     pub(crate) backups: Vec<Finding>,
     /// Reasons why this node cannot create, detach, promote or delete a disk.
     pub(crate) failed_steps: Vec<String>,

@@ -5,7 +5,7 @@ use blixard_hypervisor::passthrough::PassthroughObstacle;
 
 use super::Finding;
 
-/// Share of a pool's size below which its free space is a warning.
+/// A pool gets a warning when its free space is below its size divided by this number, that is, below 5%.
 const FREE_SHARE_MIN: u64 = 20;
 
 /// Returns a finding for each pool, and for each disk that is lost or cannot leave its pool.

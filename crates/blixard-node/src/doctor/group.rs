@@ -106,7 +106,7 @@ pub(crate) struct KeyConflict {
 }
 
 impl KeyConflict {
-    /// Returns the finding at some time after the conflict; none when that is long ago.
+    /// Returns the finding about a conflict that happened `ago`, or `None` once `KEY_CONFLICT_SHOWN` has passed.
     pub(super) fn finding(&self, ago: Duration) -> Option<Finding> {
         if ago > KEY_CONFLICT_SHOWN {
             return None;

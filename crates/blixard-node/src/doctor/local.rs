@@ -10,7 +10,7 @@ use blixard_hypervisor::{QemuDriver, QemuOptions, VmDriver};
 
 use super::{Finding, Host, HostProbe, Router, router_failure, test_guest};
 
-/// Programs of a node on this host.
+/// Data directory, driver and router that a node on this host would use.
 pub(crate) struct LocalHost<'a> {
     pub(crate) data_dir: &'a Path,
     /// Opens the driver on a folder.
@@ -35,7 +35,7 @@ impl LocalHost<'_> {
         found
     }
 
-    /// Also runs a guest, on the file system that the node's guests will have.
+    /// Checks the host, and also runs a test guest on the file system that the node's guests will have.
     pub(crate) fn test(&self, is_interrupted: &AtomicBool) -> anyhow::Result<Vec<Finding>> {
         let data_dir = std::path::absolute(self.data_dir)?;
         let missing = Vec::from_iter(data_dir.ancestors().take_while(|folder| !folder.exists()));
@@ -48,7 +48,7 @@ impl LocalHost<'_> {
             found
         });
         for folder in missing {
-            // A node may have begun to use it.
+            // Removes the folders that the test has created. That fails, as it should, if a node has begun to use them.
             let _ = std::fs::remove_dir(folder);
         }
         tested

@@ -10,7 +10,7 @@ use blixard_transport::{PathKind, PortMapping, Survey, is_private};
 
 /// Clock difference in milliseconds from which ages, logs and the lifetimes of tickets become confusing.
 const CLOCK_MS_MAX: u64 = 1_000;
-/// Clock difference in milliseconds from which other nodes refuse a document's writes.
+/// Clock difference in milliseconds from which other nodes refuse this node's writes to documents.
 const CLOCK_MS_REFUSED: u64 = 10 * 60_000;
 /// Packet loss per mille from which a path is slow for images and may cause elections.
 const LOST_PERMILLE_HIGH: u32 = 20;

@@ -31,7 +31,7 @@ pub(crate) struct Lan {
     pub(crate) is_present: bool,
     /// True if a VM of this node has a card in it.
     pub(crate) is_used_here: bool,
-    /// True if any node can connect guests to it.
+    /// True if at least one node of the cluster can connect guests to this LAN.
     pub(crate) is_offered: bool,
     /// The problems of a bridge that guests can be connected to, or the reason why they cannot.
     pub(crate) usable: Result<Vec<Problem>, Problem>,
@@ -52,7 +52,8 @@ impl Lan {
                 says(&problem.says),
                 &problem.advice,
             )],
-            // Most LANs are at one site only.
+            // Another node offers the LAN, and this host lacks its bridge. That is normal: most LANs are at one site
+            // only.
             Err(_) if self.is_offered && !self.is_present => Vec::new(),
             Err(problem) => vec![warning(problem)],
         }

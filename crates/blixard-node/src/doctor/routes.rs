@@ -58,7 +58,7 @@ fn subnets_of(routes: Vec<Route>) -> BTreeMap<Subnet, String> {
 pub(crate) struct SubnetConflict {
     subnet: Subnet,
     route: String,
-    /// Subnet to advise.
+    /// Unused subnet that the advice suggests instead.
     free: Option<Subnet>,
 }
 
@@ -66,7 +66,8 @@ impl SubnetConflict {
     /// Looks for such a route. Blocks.
     pub(crate) fn find(subnet: Subnet, free: Option<Subnet>) -> Option<Self> {
         let mut routed = routed_subnets().ok()?;
-        // The cluster learns of a new route only with the host's next report.
+        // The cluster has chosen `free`, but learns of a new route only with the host's next report. So this checks
+        // `free` against the present routes.
         let free = free.filter(|free| !routed.contains_key(free));
         Some(Self {
             subnet,

@@ -1,7 +1,7 @@
 //! `blixard doctor --test`: runs a tiny guest through the steps that a user's data depends on.
 //!
-//! The guest has a few instructions. It counts in its memory and writes each count to its disk, so a point shows whether
-//! the guest executes, and whether it has kept its memory.
+//! The guest has a few instructions. It counts in its memory and writes each count to its disk. So a point, the content
+//! of the disk at one instant, shows whether the guest executes, and whether it has kept its memory.
 
 mod arm;
 mod pc;
@@ -27,7 +27,7 @@ const POLL: Duration = Duration::from_millis(50);
 const BOOTED: u8 = 0x02;
 const WRITTEN: u8 = 0x06;
 
-/// A step returns what it has shown.
+/// Step of the test. On success, it returns the text of its finding.
 type Step<'a> = fn(&mut TestGuest<'a>) -> anyhow::Result<&'static str>;
 
 struct TestGuest<'a> {
@@ -61,7 +61,7 @@ pub(super) fn run(probe: &HostProbe, is_interrupted: &AtomicBool) -> Vec<Finding
     };
 
     let mut found = Vec::new();
-    // The other steps also work in the user-mode network.
+    // A failure here does not end the test, because the other steps also work in the user-mode network.
     guest.take("router", TestGuest::start_router, &mut found);
     let steps: [(&str, Step<'_>); 4] = [
         ("boot", TestGuest::boot),
@@ -171,7 +171,7 @@ impl<'a> TestGuest<'a> {
         Ok("the guest and its router have ended")
     }
 
-    /// Counts a byte in the output of all runs.
+    /// Returns how often the guest has printed `byte` on its console, in all its runs.
     fn printed(&self, byte: u8) -> anyhow::Result<usize> {
         let log = self
             .probe

@@ -9,7 +9,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::{Registry, Unit};
 
-/// Returns the value of a gauge, which has a sign.
+/// Converts a value to the signed type of a gauge.
 fn level(value: u64) -> i64 {
     i64::try_from(value).unwrap_or(i64::MAX)
 }

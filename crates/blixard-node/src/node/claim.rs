@@ -86,8 +86,9 @@ pub(super) async fn release_vms(agent: &Agent, driver: &Arc<dyn VmDriver>, has_b
     }
 }
 
-/// Returns true if a guest runs in this data directory. The records in a copy name the processes of the original, which
-/// must not be ended, but no guard listens in the copy.
+/// Returns true if a guest runs in this data directory. In a copy of a data directory, the records name the processes
+/// of the original, which must not be killed. So a guest counts only if its guard accepts a connection to the console
+/// here.
 fn has_guests(driver: &dyn VmDriver) -> bool {
     driver
         .list()

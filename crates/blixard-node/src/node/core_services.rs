@@ -106,6 +106,7 @@ impl CoreServices {
             ..
         } = self;
         let rewrite = raft.pending_rewrite();
+        // These handles show below when the last task has released the port, the state and the log.
         let port = transport.hold();
         let state = raft.held_state();
         let log = raft.held_log();

@@ -76,7 +76,7 @@ fn restrict_folders(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Reads a JSON file; returns none when it does not exist. `restored` is part of the error for a damaged file: it
+/// Reads a JSON file; returns `None` when it does not exist. `restored` is part of the error for a damaged file: it
 /// explains how the content is restored after the file was removed.
 pub(super) fn read_json<T: DeserializeOwned>(
     path: &Path,
@@ -158,7 +158,7 @@ impl DataDir {
         self.path.join(name)
     }
 
-    /// Returns the node's membership; none before it has joined or created a cluster.
+    /// Returns the node's membership; `None` before it has joined or created a cluster.
     pub(crate) fn membership(&self) -> anyhow::Result<Option<Membership>> {
         membership_of(&self.path)
     }

@@ -43,7 +43,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 const BOOTSTRAP_FILE: &str = "bootstrap.json";
 /// File with the last known members.
 pub(super) const MEMBERS_FILE: &str = "members.json";
-/// Time limit for the answers to a hello. The next hello goes to other members.
+/// Time limit for the answers to a hello (see `hello`). The next hello goes to other members.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Modules and data that a node needs to become a member.
@@ -403,9 +403,12 @@ pub(super) enum HelloError {
     InUse,
 }
 
-/// Sends this member's record to other members, which learn its addresses. A node that `is_lost`, without contact with
-/// a leader, also learns of members that its replica lacks. Fails when the cluster no longer accepts the node. After
-/// the first positive answer, `begin` allows guests to start a little later.
+/// Sends a hello: a join request from a node that is a member already. The other members learn its addresses from the
+/// record `me`. A node that `is_lost`, without contact with a leader, also learns of members that its replica lacks.
+/// `own` is this node's generation, which rises with each recovery of the cluster.
+///
+/// Fails when the cluster no longer accepts the node. The first positive answer sets `begin`, the time from which
+/// guests may start.
 pub(super) async fn hello(
     transport: &Transport,
     own: Generation,
@@ -432,7 +435,8 @@ pub(super) async fn hello(
     let listen = async {
         while let Some(answer) = answers.next().await {
             match answer {
-                // This member was given up when the cluster was recovered, but still runs.
+                // The answering node has an older generation: it was given up when the cluster was recovered, but still
+                // runs.
                 Ok((_, generation)) if generation < own => {
                     tracing::warn!(
                         "a node that was given up when the cluster was recovered still answers: switch it off"

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use blixard_core::NodeId;
 
 /// Interval of hellos to all while this node has no contact with a leader or is leaving, or after a change of its
-/// addresses. It is a little shorter than the second between two checks, so that no check comes too early.
+/// addresses. `membership.rs` checks once a second whether a hello is due. This is a little shorter, so that each of
+/// those checks sends one.
 const URGENT_EVERY: Duration = Duration::from_millis(900);
 /// Interval at which a node behind a NAT asks for its public address. NATs forget mappings, and their addresses change.
 const NAT_EVERY: Duration = Duration::from_secs(30);
@@ -24,7 +25,8 @@ pub(super) struct Hellos {
 }
 
 impl Hellos {
-    /// Returns the recipients if a hello is due now: the `silent` members, or an empty set for all.
+    /// Returns `None` if no hello is due now. Otherwise returns the recipients: the `silent` members, or an empty set,
+    /// which means all members.
     pub(super) fn due(
         &mut self,
         now: Instant,

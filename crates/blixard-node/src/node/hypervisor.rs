@@ -20,7 +20,7 @@ use crate::doctor::{Finding, HostProbe, LocalHost};
 /// Interval at which the host is checked for new packages, and the first wait after a failure.
 const CHECK_EVERY: Duration = Duration::from_secs(60);
 const RETRY_WAIT_MIN: Duration = Duration::from_millis(500);
-/// Wait before a test is repeated that has passed earlier.
+/// Wait before the host is probed again when it seems to have lost an ability.
 const SECOND_TRY_WAIT: Duration = Duration::from_secs(10);
 
 /// Returns the command that starts this program with a hidden subcommand.
@@ -31,7 +31,7 @@ fn own_command(subcommand: &str) -> anyhow::Result<Vec<OsString>> {
     Ok(vec![this.into(), subcommand.into()])
 }
 
-/// Returns the command that starts a router, or none for a node without real guests.
+/// Returns the command that starts a router, or `None` for a node without real guests.
 pub(super) fn router_command(config: &NodeConfig) -> anyhow::Result<Option<Vec<OsString>>> {
     match config.hypervisor {
         HypervisorKind::Qemu => own_command("router").map(Some),
@@ -77,8 +77,8 @@ fn qemu_driver(config: &NodeConfig, root: &Path) -> anyhow::Result<QemuDriver> {
         .with_firmware_folder(firmware))
 }
 
-/// Checks this host for a node with these settings, whether or not it runs. With `test`, a guest runs too, until that
-/// flag is set. It blocks.
+/// Checks this host for a node with these settings, whether or not that node runs. If `test` is `Some`, this also boots
+/// a test guest; setting the `AtomicBool` interrupts that test. It blocks.
 ///
 /// # Errors
 /// When the test cannot write to the data directory.
@@ -106,13 +106,15 @@ pub fn examine_host(
 /// Keeps the cluster's record of this host's abilities up to date. Never returns.
 pub(super) async fn report(raft: Raft, config: Arc<NodeConfig>, probe: HostProbe) {
     let is_arm = config.guest_architecture().is_arm();
+    // The record has an architecture only from feature level 4 on, so an ARM64 node waits for that level.
     let first_level = if is_arm {
         FeatureLevel::FOURTH
     } else {
         FeatureLevel::THIRD
     };
     let is_wanted = |state: &State| {
-        // For x86-64, the record of the fake driver matters only for moves.
+        // With the fake driver and x86-64, only migrations need the record, and without an image there is no VM to
+        // migrate. An ARM64 node always reports, because the cluster otherwise assumes x86-64.
         let has_use =
             config.hypervisor == HypervisorKind::Qemu || is_arm || !state.images.is_empty();
         state.level >= first_level && state.nodes.contains_key(&config.id) && has_use
@@ -138,6 +140,7 @@ pub(super) async fn report(raft: Raft, config: Arc<NodeConfig>, probe: HostProbe
             }
         };
         if level < FeatureLevel::FOURTH {
+            // Level 4 adds the abilities to the record, so the node reports again as soon as the level rises.
             let _ = tokio::time::timeout(wait, until(&raft, |state| state.level != level)).await;
         } else {
             tokio::time::sleep(wait).await;
@@ -169,11 +172,13 @@ async fn report_once(
     };
     let mut own = match &known {
         None if is_witness => return Ok(()),
-        // The record that release 0.3.0 has made of a witness would limit the hardware of all guests.
+        // Release 0.3.0 has recorded the hypervisor of a witness too. That record would limit the hardware of all
+        // guests, so an empty one replaces it.
         Some(_) if is_witness => Hypervisor::default(),
         _ => try_host().await??,
     };
-    // A lost ability sends replicas elsewhere, so a program that was killed or is being upgraded gets a second try.
+    // A lost ability makes the cluster move replicas to other nodes. The probed program may only have been killed, or
+    // be in an upgrade, so the host is probed a second time.
     if known
         .as_ref()
         .is_some_and(|known| has_lost_ability(known, &own))
@@ -203,7 +208,7 @@ fn has_lost_ability(before: &Hypervisor, now: &Hypervisor) -> bool {
     let (Some(before), Some(now)) = (&before.abilities, &now.abilities) else {
         return false;
     };
-    // A host without guests reports nothing else.
+    // A host that could not run guests has listed only that lack, so its other lacks are not new.
     !before.lacking.contains_key(&HostFeature::Guests)
         && now
             .lacking

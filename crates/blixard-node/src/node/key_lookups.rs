@@ -34,7 +34,8 @@ async fn look_up(
 ) {
     let key = lookup.key;
     if lookup.protocol != Protocol::Api {
-        // Members dial again, and a barrier may need the very connection that waits here.
+        // Only a client is worth a barrier. A refused member dials again, and the barrier may need the very connection
+        // that waits for this lookup.
         copies::add_member(raft, transport, key);
         return;
     }

@@ -77,7 +77,7 @@ struct MembershipTask {
     /// True once the replica has shown this node as a member.
     was_member: bool,
     hellos: Hellos,
-    /// Number of hellos so far. It selects the members without a vote that get the next one.
+    /// Number of hellos so far. It selects the non-voting members that get the next hello.
     hello_round: usize,
     /// Addresses of this host at the last hello to all members.
     announced_addresses: Vec<SocketAddr>,
@@ -218,7 +218,8 @@ impl MembershipTask {
             .me
             .hello_targets(self.hello_round, &self.saved_members, &silent);
         if is_lost {
-            // All members may have new addresses, which only a leader could record.
+            // All members may have new addresses, and without a leader the state cannot record them. So the node also
+            // asks the entries of `peers` for addresses.
             join_targets::add_present_addresses(&self.peers, self.me.cluster, &mut targets).await;
         }
         self.hello_round += 1;
@@ -245,7 +246,8 @@ impl MembershipTask {
             return ControlFlow::Break(self.yield_to_other_process().await);
         }
 
-        // Without other members, or when none can be reached, guests may start at once.
+        // If a member has admitted this node, `hello` has set the time already. Otherwise there is no other member, or
+        // none can be reached, and guests may start at once.
         guests::start_from(begin, Instant::now());
         match result {
             Err(HelloError::Gone(reason)) => ControlFlow::Break(self.leave_cluster(reason).await),

@@ -1,8 +1,8 @@
 //! Finds the number of a node whose settings have none.
 //!
-//! A new node asks with dry runs of joining, which members of every release answer. The numbers up to that of a removed
-//! node count as taken. Two nodes may find the same number;
-//! the cluster then refuses the second, which asks again.
+//! A new node asks whether a number is free with a dry run of joining, which members of every release answer. Members
+//! report all numbers up to the highest of a removed node as taken, so that no number is reused. Two nodes may find the
+//! same number. The cluster then refuses the second node, which asks again.
 
 use std::time::Duration;
 

@@ -38,7 +38,8 @@ pub(super) async fn keep_connections(me: NodeId, raft: Raft, transport: Transpor
         let connected = transport.round_trips();
         let peers: Vec<_> = raft.read(|state| {
             let partners = partners(me, &state.nodes.keys().copied().collect(), &voters);
-            // The lower number keeps the connection. Without one both dial, because a firewall may stop one of them.
+            // Of two connected nodes, the one with the lower number renews the connection. Without a connection both
+            // nodes dial, because a firewall may block one direction.
 
             partners
                 .iter()

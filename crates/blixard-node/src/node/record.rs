@@ -78,8 +78,8 @@ pub(super) fn record(
     })
 }
 
-/// Takes the processors out of a record while the cluster assumes another architecture for the node's guests. No release
-/// then places a VM there.
+/// Sets the vCPUs of a record to 0 while the state has another architecture for the node's guests, as it does before an
+/// ARM64 node has reported its own. Without vCPUs, a leader of any release places no VM there.
 pub(super) fn offered_in(
     state: &State,
     architecture: Architecture,

@@ -88,6 +88,7 @@ pub(super) async fn keep_relays(
         transport.tend_relays(preferred(&own, &members)).await;
         if *contact.borrow() && !has_caught_up {
             has_caught_up = true;
+            // A pass lets a joining node use the relay of a member. The node is a member now, and needs none.
             transport.forget_passes();
         }
         tokio::time::sleep(tasks::until_next_second()).await;

@@ -56,7 +56,7 @@ const ATTACHMENTS_DIR: &str = "attachments";
 const DOWNLOADS_DIR: &str = "downloads";
 /// Folder with the sockets of the guests' router.
 const ROUTER_DIR: &str = "router";
-/// Folder for the figures of the last two days.
+/// Folder for the metrics of the last two days.
 const HISTORY_DIR: &str = "history";
 /// File with the certificate of the dashboard and its key.
 const CERTIFICATE_FILE: &str = "dashboard.pem";

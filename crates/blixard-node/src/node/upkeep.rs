@@ -25,8 +25,8 @@ const HELLO_OTHERS: usize = 5;
 const CONTACT_EVERY: Duration = Duration::from_secs(10);
 /// Time in which changes of the state are collected, to handle them together. Few of them affect the list of members.
 pub(super) const BATCH_TIME: Duration = Duration::from_millis(20);
-/// Shortest pause between two updates of a copy of the state. No answer may depend on the next update, and the long
-/// pause of the unit tests shows that.
+/// Shortest pause between two updates of a copy of the state. No answer to a client may depend on the next update. Unit
+/// tests pause for an hour, so that such a dependency makes them fail.
 const COPY_PAUSE: Duration = if cfg!(test) {
     Duration::from_secs(3600)
 } else {
@@ -203,7 +203,8 @@ async fn follow_access(
             saved.clone_from(&members);
         }
 
-        // The check of a key takes as long as a look at several items.
+        // The pause grows with the work of one update. A member counts as five items, because the check of its key is
+        // slow.
         let client_count = raft.read(|state| state.client_keys().count());
         tasks::pause(COPY_PAUSE, members.len() * 5 + client_count).await;
         tokio::select! {

@@ -26,7 +26,7 @@ impl AuditQueue {
         Self(waiting)
     }
 
-    /// Queues a record of `node`.
+    /// Queues an entry of the audit trail, to be proposed in the name of `node`. Drops the entry if the queue is full.
     pub(crate) fn push(&self, node: NodeId, change: Change) {
         let mut id = RequestId([0; 16]);
         // The id ensures that there is one entry, however often the command is proposed. Without random bytes there may

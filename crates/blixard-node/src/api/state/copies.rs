@@ -1,7 +1,8 @@
 //! Copies of the replicated state in modules that cannot read it: the access list, and the peers of the documents.
 //!
-//! The tasks of `node/upkeep.rs` update the copies with pauses. A request or a start that promises a change of access
-//! does not wait for these tasks, but updates the copy itself before it answers.
+//! The tasks of `node/upkeep.rs` pause between two updates, so the copies lag behind the state. A request that changes
+//! access therefore updates the copy itself before it answers. A starting node does the same before it reports that it
+//! is ready.
 //!
 //! Keys, grants and passes are written inside [`Raft::read`]. No entry is applied meanwhile, so an older state never
 //! overwrites a newer one.
@@ -115,8 +116,8 @@ pub(crate) fn update_passes(raft: &Raft, transport: &Transport) {
     });
 }
 
-/// Updates the secret of the documents and the members that share them. The members `saved` by the last run apply while
-/// the replica has none.
+/// Updates the secret of the documents and the members that share them. While the replicated state lists no members,
+/// this uses the members that the previous process has `saved`.
 pub(crate) fn update_document_peers(
     raft: &Raft,
     documents: &Documents,

@@ -46,7 +46,7 @@ impl Departure {
             .await;
     }
 
-    /// Returns true while a request waits for the confirmation.
+    /// Returns true while a request waits in `confirmed`, which holds a receiver of the channel.
     pub(crate) fn is_awaited(&self) -> bool {
         self.is_confirmed.receiver_count() > 0
     }

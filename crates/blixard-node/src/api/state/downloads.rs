@@ -1,4 +1,5 @@
-//! What this node has of its downloads: their folders, the secrets of their URLs, and the servers that it may reach.
+//! Local state of this node's image downloads: their folders, the secrets of their URLs, and the servers that the node
+//! may reach.
 
 use std::collections::BTreeMap;
 use std::fs::DirBuilder;
@@ -17,15 +18,16 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::config::NodeConfig;
 
-/// Downloads of one node at a time. More would only share the same link.
+/// Most downloads that one node runs at once. More would only share the same link.
 const RUNNING_MAX: usize = 4;
 
 pub(crate) struct Downloads {
     /// Folder with one folder for each operation, and one with the runtimes of containers.
     root: PathBuf,
+    /// Servers from which the node may download although they are on this host or in a reserved range.
     exceptions: Arc<[SocketAddr]>,
     debian_mirror: Option<Address>,
-    /// Requests whose URLs have secrets.
+    /// Requests whose URLs have secrets. The secrets stay out of the replicated state, so a restart loses them.
     secrets: Mutex<BTreeMap<OperationId, BeginDownload>>,
     turns: Semaphore,
 }
@@ -48,6 +50,7 @@ impl Downloads {
         self.secrets.lock()
     }
 
+    /// Waits until fewer than `RUNNING_MAX` downloads run. The caller holds the permit during its download.
     pub(crate) async fn turn(&self) -> Option<SemaphorePermit<'_>> {
         self.turns.acquire().await.ok()
     }
@@ -56,6 +59,7 @@ impl Downloads {
         self.root.join(id.to_string())
     }
 
+    /// Returns a downloader that connects only to addresses that a guest may reach, and to the `exceptions`.
     pub(crate) fn downloader(
         &self,
         id: OperationId,

@@ -1,7 +1,8 @@
 //! Tracks whether this node has a leader, and which other nodes do not answer.
 //!
-//! With a leader, the replicated state lists the lost nodes. Without one it cannot change, so the answers to this node's
-//! own probes count. This module only decides: `outage.rs` sends the probes and reads the clocks.
+//! With a leader, the replicated state lists the lost nodes. Without a leader the state cannot change, so the answers
+//! to this node's own probes count. This module only decides: `outage.rs` reads the clocks and sends the probes, in one
+//! round each second.
 //!
 //! ```text
 //!            no leader             for OUTAGE_AFTER
@@ -52,7 +53,7 @@ enum Contact {
     Outage,
 }
 
-/// Change that belongs in the log.
+/// Change of contact that the node writes to its log output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Transition {
     NodeLost(NodeId),
@@ -100,7 +101,8 @@ impl Tracker {
         matches!(self.contact, Contact::Outage)
     }
 
-    /// Makes the next round ask the leader. One that has lost its majority still sends heartbeats.
+    /// Makes the next round ask the leader. Heartbeats prove nothing: a leader that has lost its majority still sends
+    /// them.
     pub(crate) fn doubt_leader(&mut self) {
         self.is_leader_doubted = true;
     }
@@ -155,7 +157,8 @@ impl Tracker {
         self.answers.insert(node, (at, running));
     }
 
-    /// Returns the VMs of a node's last answer, unless it is older than `age_max`.
+    /// Returns the running VMs from a node's last answer to a probe. The outer `None` means that the node has not
+    /// answered within `age_max`.
     pub(crate) fn answer(
         &self,
         node: NodeId,
@@ -190,6 +193,7 @@ impl Tracker {
             _ => Vec::new(),
         };
 
+        // True once there has been a leader for long enough that the state lists all lost nodes.
         let is_recorded =
             matches!(self.contact, Contact::Leader { since } if now - since >= RECORDED_AFTER);
         self.answers
@@ -197,6 +201,7 @@ impl Tracker {
         self.lost.retain(|node, _| state.nodes.contains_key(node));
         for node in state.nodes.keys().copied().filter(|node| *node != me) {
             let was_lost = self.lost.contains_key(&node);
+            // A missed node counts as lost, unless it has recently answered a probe.
             let is_missed = match self.contact {
                 Contact::Outage => was_lost || round.targets.contains(&node),
                 Contact::Leader { .. } => {

@@ -169,7 +169,9 @@ async fn run_console<V: AsyncRead + AsyncWrite>(
     loop {
         let is_behind = at < output.begin();
         if is_behind || (!is_running && at == output.end) {
-            // The client reconnects. It then gets the output that is left, or learns that there is no more.
+            // The client has missed output that is no longer kept, or has all output of a guest that has ended. Its
+            // connection is closed, so it reconnects. It then gets the output that is left, or learns that there is no
+            // more.
             client = None;
             at = at.max(output.begin());
         }

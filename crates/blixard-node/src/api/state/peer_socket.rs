@@ -15,15 +15,17 @@ const REQUEST_BYTES: u32 = 16 + 56;
 /// Position of the socket's inode in an answer: after a netlink header, and the other fields of `inet_diag_msg`.
 const INODE_AT: usize = 16 + 68;
 
-/// Returns false if the process at `peer` has closed its socket, and true if it has at most shut it down. Both look the
-/// same to a reader at `own`. Returns `None` if the kernel does not tell.
+/// Returns `Some(false)` if the process at `peer` has closed its socket, and `Some(true)` if it still holds the socket,
+/// even after a `shutdown`. A reader at `own` sees the same end of file after a close and after a `shutdown`. Returns
+/// `None` if the kernel does not tell.
 pub(crate) fn is_open(own: SocketAddr, peer: SocketAddr) -> Option<bool> {
     let (SocketAddr::V4(own), SocketAddr::V4(peer)) = (own, peer) else {
         return None;
     };
     match inode(peer, own) {
         Some(inode) => Some(inode != 0),
-        // A kernel without the module for these requests finds no socket at all.
+        // The peer's socket is gone, or the kernel lacks the module for these requests. Such a kernel does not find
+        // this process's own socket either, which tells the two cases apart.
         None => inode(own, peer).map(|_| false),
     }
 }

@@ -40,7 +40,8 @@ use blixard_telemetry::logs::Logs;
 use blixard_telemetry::notify::Notifier;
 use blixard_transport::{PeerAddress, Transport};
 
-/// Requests that use targets at once. The thread of each stays blocked while a network file system does not answer.
+/// Most requests that use backup targets at once. The thread of each stays blocked while a network file system does not
+/// answer.
 const TARGET_REQUESTS_MAX: usize = 16;
 
 /// State that all request handlers share. Cheap to clone.
@@ -93,9 +94,10 @@ pub(crate) struct Inner {
     audit_queue: AuditQueue,
     pub(crate) consoles: Consoles,
     pub(crate) tunnels: Tunnels,
-    /// Locked from a look at the state until it is recorded, so that no older list follows a newer one.
+    /// A request holds this lock from its read of the state until it has recorded the list of VMs. So an older list
+    /// never replaces a newer one.
     pub(crate) vm_versions: Arc<tokio::sync::Mutex<VmVersions>>,
-    /// Threads that may wait for a target at once.
+    /// Limits the threads that wait for a backup target at once.
     pub(crate) target_requests: Arc<Semaphore>,
 }
 
@@ -211,8 +213,9 @@ impl Server {
             ..
         } = &self.inner.services;
         match outdated {
-            // A lower role closes the caller's connection, which would lose the answer. Each request checks the role in
-            // the replica, so the change holds anyway.
+            // The caller has changed its own role. An update of the access list with a lower role would close the
+            // caller's connection, and lose the answer. The change holds anyway, because each request checks the role
+            // in the replicated state.
             Outdated::Client(key) if key == caller => {}
             Outdated::Client(key) => copies::update_client(raft, transport, key),
             Outdated::Clients => copies::update_clients(raft, transport),

@@ -26,7 +26,7 @@ use blixard_agent::agent::Agent;
 
 /// Most tunnels of a node, to its own guests and to other nodes: half of the files that a hypervisor may open.
 const TUNNELS_MAX: usize = 2048;
-/// Time from the end of a hypervisor's sockets until its guard has noticed its exit.
+/// Time that a guard needs to notice the exit of its hypervisor, after the hypervisor's sockets have closed.
 const EXIT_TIME: Duration = Duration::from_millis(250);
 
 /// Returns true for a request that opens a tunnel.
@@ -83,7 +83,7 @@ impl Default for Tunnels {
 }
 
 impl Tunnels {
-    /// Counts one more tunnel, or names the limit.
+    /// Takes a slot for one more tunnel. If none is free, the fault names the limit that was reached.
     pub(crate) fn slot(&self) -> Result<TunnelSlot, Fault> {
         match self.slots.clone().try_acquire_owned() {
             Ok(permit) => Ok(TunnelSlot { _permit: permit }),
@@ -95,8 +95,8 @@ impl Tunnels {
         }
     }
 
-    /// Returns a socket into a guest. A hypervisor opens one at a time, so the others wait here, without a thread and
-    /// without the time limit of its monitor.
+    /// Returns a socket into a guest. A hypervisor opens one such socket at a time, so further requests for the VM wait
+    /// here. That wait takes no thread, and does not count against the time limit of the hypervisor's monitor.
     pub(crate) async fn connect(
         &self,
         agent: &Agent,
@@ -135,14 +135,16 @@ impl TunnelSlot {
 
         let progress = Progress::default();
         let has_stopped = || async {
-            // A client that waits for a guest to boot must learn of each refusal at once.
+            // The guard needs a moment to notice an exit. That wait is skipped if the guest has never answered: a
+            // client that waits for a guest to boot must learn of each refusal at once.
             if progress.has_guest_answered() {
                 tokio::time::sleep(EXIT_TIME).await;
             }
             !agent.is_running(vm).await
         };
-        // QEMU passes every end of a connection on as a regular one. But after a regular end it keeps its socket open
-        // until the client has ended too.
+        // QEMU's user-mode network shows each end of the guest's connection as a regular end of file, even a reset. But
+        // only after a regular end does QEMU keep its socket open until the client has ended too. So a socket that is
+        // closed earlier means a reset.
         let check_end = async {
             let is_open = addresses.and_then(|(own, peer)| peer_socket::is_open(own, peer));
             match is_open {

@@ -14,7 +14,7 @@ pub(crate) struct Upload {
     at: Instant,
     /// Number of uploads that were not used yet.
     waiting: usize,
-    /// Projects of the keys that have uploaded it. Others must not get its content by naming its hash.
+    /// Projects of the keys that have uploaded the blob. Other projects must not get its content by naming its hash.
     projects: BTreeSet<ProjectName>,
 }
 

@@ -15,7 +15,8 @@ const DELETIONS_MAX: usize = 10_000;
 /// The last list of VMs, as hashes.
 #[derive(Default)]
 pub(crate) struct VmVersions {
-    /// Has random keys, so it also tells this process from others.
+    /// Has random keys, so its hash of a constant identifies this process. Each version that a client gets begins with
+    /// that hash.
     hasher: RandomState,
     version: u64,
     views: BTreeMap<VmId, HashedView>,
