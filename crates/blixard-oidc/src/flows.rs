@@ -17,7 +17,8 @@ use crate::{Claims, Issuer, LoginError, Token, check_url, quoted};
 const USUAL_SCOPES: [&str; 3] = ["profile", "email", "groups"];
 /// Longest time that a user gets to confirm a device.
 const DEVICE_S_MAX: u64 = 15 * 60;
-/// Wait between two polls unless the issuer names one, and its rise when the issuer asks for less.
+/// Seconds between two polls, unless the issuer names an interval. The wait also grows by this much when the issuer
+/// asks to slow down, or is unreachable.
 const POLL_S: u64 = 5;
 
 /// The cluster as a client of its identity provider.
@@ -45,7 +46,7 @@ pub struct DeviceCode {
     pub verification_uri_complete: Option<String>,
     expires_in: u64,
     interval: Option<u64>,
-    /// Secret of PKCE, if the request for the code had its challenge.
+    /// PKCE code verifier, if the request for the device code had a code challenge.
     #[serde(skip)]
     verifier: Option<String>,
 }
@@ -73,7 +74,8 @@ struct Tokens {
     access_token: Option<String>,
 }
 
-/// Code flow of one browser. All its values follow from one secret, which only a cookie of that browser has.
+/// Code flow of one browser. Its state, nonce and PKCE verifier are derived from one secret, which only a cookie of
+/// that browser has.
 #[derive(Clone, Copy)]
 pub struct CodeFlow<'a> {
     /// The secret.
@@ -126,7 +128,8 @@ fn encoded(text: &str) -> String {
     form_urlencoded::byte_serialize(text.as_bytes()).collect()
 }
 
-/// Returns true for an answer that may mean a secret in the wrong place. Some issuers send no error of OAuth then.
+/// Returns true for an error that may mean that the issuer expects the client's secret in the other place: form or
+/// header. Some issuers send no OAuth error in that case, so `Unusable` counts too.
 fn refuses_client(error: &LoginError) -> bool {
     match error {
         LoginError::Refused { code, .. } => {
@@ -182,8 +185,9 @@ impl RelyingParty<'_> {
             .body(form.finish())
     }
 
-    /// Sends a form in the name of the client. An issuer lists the ways to send a secret that any of its clients may use,
-    /// and each client may have only one of them. So a refusal of the client leads to the other way.
+    /// Sends a form in the name of the client. The client's secret goes either in the form or in the header
+    /// `Authorization`. An issuer lists the ways that any of its clients may use, but may allow this client only one of
+    /// them. So if the issuer refuses the client, this tries the other way, and remembers it unless it is refused too.
     async fn post<T: DeserializeOwned>(
         &self,
         url: &Url,
@@ -217,7 +221,8 @@ impl RelyingParty<'_> {
         )?;
         let mut methods = metadata.code_challenge_methods_supported.iter();
         if methods.any(|method| method == "S256") {
-            // Keycloak demands PKCE here if the client does, while the standard of this flow does not know it.
+            // Keycloak demands PKCE here if the client is configured to require it. The standard of the device flow has
+            // no PKCE, so the request is repeated without it if the issuer calls it invalid.
             match self.device_code(&url, Some(hash(secret))).await {
                 Err(LoginError::Refused { code, .. }) if code == "invalid_request" => {}
                 result => return result,
@@ -342,7 +347,8 @@ impl RelyingParty<'_> {
                     "the identity provider describes another user than the token".to_owned();
                 return Err(LoginError::BadToken(reason));
             }
-            // The user would get a lower role than at the next attempt, and lose the others.
+            // The login fails, because the missing claims may have groups. Without them, the user could get a lower
+            // role than at the next attempt, and lose the other roles.
             Err(LoginError::Unreachable(reason)) => {
                 return Err(LoginError::Unreachable(format!(
                     "its endpoint userinfo: {reason}"

@@ -51,7 +51,8 @@ pub struct Issuer {
 /// Parses the URL of an issuer or of one of its endpoints.
 ///
 /// # Errors
-/// Unless it has TLS or names this host. Without TLS, each host on the way could sign users in.
+/// When the URL has a password, or has no TLS and names another host than this one. Without TLS, each host on the way
+/// could sign users in.
 pub fn check_url(text: &str) -> Result<Url, LoginError> {
     match Url::parse(text) {
         Ok(url) if is_protected(&url) && url.password().is_none() => Ok(url),
@@ -111,7 +112,7 @@ pub(crate) async fn call<T: DeserializeOwned>(
             refusal.error_description.as_deref(),
         ));
     }
-    // The error of the decoder might quote a token.
+    // The decoder's own error is dropped, because it might quote a token.
     match serde_json::from_slice(&body) {
         Ok(decoded) if status.is_success() => Ok(decoded),
         _ => Err(LoginError::Unusable(format!(

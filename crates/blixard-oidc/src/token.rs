@@ -1,6 +1,7 @@
 //! Decodes and verifies ID tokens: JSON Web Tokens that are signed with RS256 or ES256.
 //!
-//! The key decides the algorithm, and only the issuer's own list has keys. So a token can choose neither.
+//! Keys come only from the issuer's own list, and the token's algorithm must match the type of the key. So a token can
+//! neither bring its own key nor choose a weaker algorithm.
 
 use data_encoding::BASE64URL_NOPAD;
 use ring::signature::{
@@ -30,7 +31,8 @@ fn bad(reason: impl ToString) -> LoginError {
 struct Header {
     alg: String,
     kid: Option<String>,
-    /// Extensions that a reader has to understand. This one understands none.
+    /// Extensions that a verifier has to understand. This crate understands none, and so refuses a token with this
+    /// field.
     crit: Option<IgnoredAny>,
 }
 
@@ -67,7 +69,7 @@ fn decode_part<T: DeserializeOwned>(part: &str) -> Option<T> {
     serde_json::from_slice(&BASE64URL_NOPAD.decode(part.as_bytes()).ok()?).ok()
 }
 
-/// Decodes a number of a key.
+/// Decodes the parameter `name` of a JSON Web Key, a big-endian integer in base64url.
 fn number_of(key: &Value, name: &str) -> Option<Vec<u8>> {
     let text = key[name].as_str()?.trim_end_matches('=');
     BASE64URL_NOPAD.decode(text.as_bytes()).ok()
@@ -189,7 +191,8 @@ impl Token {
     fn check_audience(&self, audience: &str) -> Result<(), LoginError> {
         let is_for_us = match self.claims.get("aud") {
             Some(Value::Array(all)) if all.len() > 1 => {
-                // Another receiver of the token must not sign in with it.
+                // Another receiver of the token must not sign in with it. So `azp`, the party that the token was issued
+                // to, must be this client if the token has that claim.
                 all.iter().any(|receiver| receiver == audience)
                     && self.text("azp").is_none_or(|party| party == audience)
             }
