@@ -101,7 +101,7 @@ impl Client {
     }
 
     async fn build(url: &Url, is_direct: bool, certificates: Option<&str>) -> anyhow::Result<Self> {
-        // This fails if a provider is installed already.
+        // This fails only if a crypto provider is installed already, which is fine.
         let _ = rustls::crypto::ring::default_provider().install_default();
 
         let mut builder = reqwest::Client::builder()
@@ -117,11 +117,11 @@ impl Client {
         if let Some(pem) = certificates {
             builder = builder.tls_backend_preconfigured(tls::trusting(pem)?);
         } else if is_direct && url.scheme() == "http" {
-            // This works on a host without certificates.
+            // Plain HTTP needs no root certificates. An empty list lets the client work on a host that has none.
             builder = builder.tls_certs_only([]);
         }
 
-        // This reads the host's certificates.
+        // `build` blocks, because it reads the host's certificates.
         blixard_runtime::tasks::blocking(move || builder.build())
             .await?
             .map(Self)

@@ -36,6 +36,7 @@ impl HttpRecipient {
     pub fn webhook(text: &str) -> anyhow::Result<Self> {
         let mut url = http_url(text)?;
         let mut options = url.clone();
+        // The fragment has the syntax of a query, so it is parsed as the query of a scratch URL.
         options.set_query(url.fragment());
         url.set_fragment(None);
 
@@ -74,7 +75,7 @@ impl HttpRecipient {
             url.path() != "/",
             "the URL needs a topic of the ntfy server, as in https://HOST/TOPIC"
         );
-        // No topic has this character, so a part of the password was taken for the host.
+        // No topic contains `@`. So the password has an unescaped `/`, and the text before it was taken for the host.
         ensure!(
             !url.path().contains('@'),
             "the URL is ambiguous: in a password, write @ as %40 and / as %2F"

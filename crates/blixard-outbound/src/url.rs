@@ -55,7 +55,8 @@ pub fn http_url(text: &str) -> anyhow::Result<Url> {
         bail!("the URL is not valid: {error}");
     };
 
-    // With a second `@`, either may end the password. A wrong guess would send it to another host.
+    // The password may have unescaped delimiters, so this escapes them and parses again. With a second `@`, either `@`
+    // may end the password, and a wrong guess would send the password to another host.
     match Url::parse(&format!(
         "{scheme}://{}@{rest}",
         utf8_percent_encode(credentials, DELIMITERS)
