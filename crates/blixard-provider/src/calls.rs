@@ -38,7 +38,7 @@ pub enum Call {
     Import(String, String),
     /// Returns the value of a data source for its configuration.
     ReadData(String, Value),
-    /// Returns a state from a file. The server answers this itself.
+    /// Upgrades a stored state to the present schema. `respond` answers this call itself, without the provider's logic.
     Upgrade(String, Value),
 }
 
@@ -51,7 +51,7 @@ pub struct Reply {
     pub replaces: Vec<&'static str>,
     /// Remarks for the user.
     pub warnings: Vec<String>,
-    /// Reason why the call has failed, and the next step.
+    /// Reason why the call has failed, and advice for the user. OpenTofu shows them as summary and detail.
     pub error: Option<(String, String)>,
 }
 
