@@ -64,7 +64,7 @@ pub fn inspect_boot(
     found.map_err(|flaw| InspectError::new(path, flaw))
 }
 
-/// Reads a number of blocks from a first one on, and fills up with zeros.
+/// Reads blocks of a disk, given the number of the first block and their count. Blocks beyond the end are zeros.
 type ReadBlocks<'a> = &'a dyn Fn(u64, u64) -> io::Result<Vec<u8>>;
 
 fn needs(read: ReadBlocks<'_>) -> Result<BootNeeds, Flaw> {
@@ -77,7 +77,7 @@ fn needs(read: ReadBlocks<'_>) -> Result<BootNeeds, Flaw> {
     Ok(needs)
 }
 
-/// Returns the catalog of a CD with a boot record.
+/// Returns the El Torito boot catalog of a CD. The boot record in block 17 has the number of its block.
 fn catalog(read: ReadBlocks<'_>, head: &[u8]) -> io::Result<Vec<u8>> {
     read(number(&head[17 * BLOCK_BYTES + 71..][..4]), 1)
 }
@@ -97,6 +97,8 @@ fn gpt_entries(head: &[u8]) -> impl Iterator<Item = &[u8]> {
 
 /// Finds the architecture of a disk or CD for UEFI.
 fn architecture(read: ReadBlocks<'_>, head: &[u8], is_cd: bool) -> io::Result<Architecture> {
+    // `start` is the position of the FAT file system with the loaders: the boot image of a CD, or the EFI system
+    // partition of a disk.
     let start = if is_cd {
         number(&catalog(read, head)?[40..44]) * BLOCK_BYTES as u64
     } else {
@@ -147,6 +149,7 @@ fn firmware_needs(read: ReadBlocks<'_>, head: &[u8]) -> Result<BootNeeds, Flaw> 
     let has_code = has_table && head[..CODE_BYTES].iter().any(|&byte| byte != 0);
     let with_kernel = "a root disk needs `blixard image import --kernel FILE --root DISK`";
 
+    // An ISO 9660 image. One with boot code in its first sector is a hybrid image, and boots as a hard disk.
     if head[16 * BLOCK_BYTES + 1..].starts_with(b"CD001") {
         if has_code {
             return Ok(BootNeeds::default());
@@ -234,7 +237,7 @@ pub(super) fn boot_signs(disk: &File) -> io::Result<BootSigns> {
     })
 }
 
-/// Reads the boot records of a raw disk in memory.
+/// Parses the boot records of a raw disk in memory, and drops the result. It is the entry point for fuzzing.
 pub(crate) fn decode(disk: &[u8]) {
     let _ = needs(&|first, count| read_blocks(io::Cursor::new(disk), first, count));
 }

@@ -1,7 +1,8 @@
 //! Presents the chunks of a disk as a qcow2 image that exists in no file.
 //!
-//! A point leaves out the chunks that its image has. In this form QEMU reads those from the image, whatever its format.
-//! Each cluster is one chunk, and the image can only be read:
+//! A point omits the chunks that are unchanged from the disk's base image. When the point is presented as qcow2, QEMU
+//! reads those chunks from the base as its backing file, whatever the format of the base. Each cluster is one chunk,
+//! and the qcow2 image is read-only:
 //!
 //! ```text
 //! header | reference counts (zeros) | level-one table | level-two tables | chunk 0 | chunk 1 | ...
@@ -23,7 +24,7 @@ const SECTOR_BYTES: u64 = 512;
 /// Content of a chunk of a disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChunkContent {
-    /// That of the image below the disk, or zeros if it has none.
+    /// The same content as in the base image, or zeros if the disk has no base.
     Base,
     /// Zeros.
     Zeros,
@@ -47,7 +48,7 @@ pub struct ChunkImage {
 }
 
 impl ChunkImage {
-    /// Returns the layout for a disk of this size, unless no disk can have it.
+    /// Returns the layout for a disk of this size, or `None` if the size is 0 or above the maximum.
     pub fn new(disk_bytes: u64) -> Option<Self> {
         let is_valid = (1..=crate::DISK_BYTES_MAX).contains(&disk_bytes);
         is_valid.then(|| Self {

@@ -18,7 +18,8 @@ use crate::tool::{Converter, INPUT, OUTPUT};
 
 /// Time between two checks of the progress.
 const POLL: Duration = Duration::from_millis(20);
-/// Least size of the holes for which a raw disk is converted. Fewer zeros are sent in a second or two.
+/// Minimum total size of the holes for which a raw disk is converted. A smaller amount of zeros is uploaded in a second
+/// or two.
 const HOLES_BYTES_MIN: u64 = 128 << 20;
 const CONVERTING: &str = "converting to qcow2";
 /// Offset of the last byte of a VHD's type, and its values.
@@ -56,6 +57,7 @@ pub(super) fn options(
             .any(|window| window.eq_ignore_ascii_case(text.as_bytes()))
     };
     Ok(Some(match kind {
+        // A fixed VHD is a raw disk with a footer of one sector, which `size` cuts off.
         Some(Kind::Raw) if vhd_type == Some(VHD_FIXED) => {
             json!({ "driver": "raw", "size": before_last })
         }
@@ -67,7 +69,8 @@ pub(super) fn options(
         // The size that follows from the geometry can be smaller, which would cut off the end of the disk.
         Some(Kind::Vhd) => json!({ "driver": "vpc", "force_size_calc": "current_size" }),
         Some(Kind::Vhdx) => json!({ "driver": "vhdx" }),
-        // Start of the blocks, their size and their number. The tool would read missing blocks as zeros.
+        // The three fields of the VDI header are the offset of the first block, the block size and the number of
+        // allocated blocks. The tool would read missing blocks as zeros.
         Some(Kind::Vdi) if number(344) + number(376) * number(388) > bytes => {
             return Err(damaged("blocks are missing"));
         }

@@ -1,7 +1,7 @@
 //! Finds the architecture of a disk by the names of the boot loaders in its EFI system partition.
 //!
-//! Only the first block of each folder is read, which has the entries that an installer has made. So the work is bounded,
-//! whatever the file system claims.
+//! Only the first block of each folder is read, which is enough for the entries that an installer makes. So the work is
+//! bounded, whatever sizes the file system claims.
 
 use std::io;
 
@@ -42,6 +42,7 @@ pub(crate) fn number(bytes: &[u8]) -> u64 {
 }
 
 impl Layout {
+    /// Parses the boot sector of the FAT file system that begins at byte `start` of the disk.
     fn of(start: u64, boot: &[u8]) -> Option<Self> {
         let sector_bytes = number(&boot[11..13]);
         let cluster_bytes = sector_bytes * u64::from(boot[13]);
@@ -70,6 +71,7 @@ impl Layout {
         Some(layout)
     }
 
+    /// Returns the position of a cluster on the disk. FAT numbers its clusters from 2.
     fn cluster(&self, number: u64) -> Option<u64> {
         Some(self.first_cluster + number.checked_sub(2)? * self.cluster_bytes)
     }

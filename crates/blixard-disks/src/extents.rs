@@ -141,7 +141,7 @@ pub(super) fn join(
 pub(super) fn check_grains(disk: &File) -> Result<(), Flaw> {
     let mut header = [0; 20];
     disk.read_exact_at(&mut header, 0)?;
-    // The tool decompresses compressed grains, which shows their end.
+    // `qemu-img` has to decompress a compressed grain, and then notices by itself if the grain is cut off.
     if number(&header[8..12]) & COMPRESSED != 0 {
         return Ok(());
     }

@@ -1,4 +1,4 @@
-//! Writes the disk of a point and of its image as one qcow2 file that needs no other file.
+//! Merges the disk of a point with its base image into one qcow2 file that needs no other file.
 
 use std::fs::File;
 use std::io::{self, Seek};
@@ -71,6 +71,8 @@ pub fn flatten(
             Some(_) => return Err(misplaced()),
             None => (u64::MAX, None),
         };
+        // The point omits the chunks from `next` up to `chunk`, so they come from the image. After the last piece,
+        // `chunk` is `u64::MAX`, and this copies the rest of the image.
         if let Some(image) = image {
             for start in (next..chunk.min(image_bytes.div_ceil(CHUNK_BYTES)))
                 .map(|chunk| chunk * CHUNK_BYTES)

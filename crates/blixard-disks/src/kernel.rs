@@ -99,6 +99,7 @@ fn inspect(file: &mut (impl Read + Seek)) -> Result<KernelFormat, Flaw> {
     refused("it is not a Linux kernel (no bzImage, ELF or Image)")
 }
 
+/// Returns true if an ELF kernel has the note with the PVH entry point.
 fn has_entry_note(file: &mut (impl Read + Seek), head: &[u8]) -> Result<bool, Flaw> {
     let (Some(table), Some(entry_bytes), Some(entries)) = (
         little(head, 32, 8),
@@ -154,7 +155,7 @@ fn read_at(file: &mut (impl Read + Seek), at: u64, bytes: u64) -> Result<Vec<u8>
     Ok(read)
 }
 
-/// Reads a little-endian number of at most 8 bytes; none when it is out of range.
+/// Reads a little-endian number of at most 8 bytes. Returns `None` when the field lies beyond the end of `bytes`.
 fn little(bytes: &[u8], at: usize, count: usize) -> Option<u64> {
     let field = bytes.get(at..)?.get(..count)?;
     Some(

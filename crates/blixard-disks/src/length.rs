@@ -79,7 +79,8 @@ fn partitions_end(head: &[u8]) -> Option<u64> {
     Some(end_sector.saturating_mul(SECTOR_BYTES))
 }
 
-/// The backup table is not required: publishers shrink images to their last partition, and guests restore it.
+/// Returns the sector after the last partition of a GPT. The backup table at the end of the disk is not required:
+/// publishers shrink images to their last partition, and guests restore that table.
 fn gpt_end_sector(head: &[u8]) -> Option<u64> {
     let field = |at, length| usize::try_from(little_endian(head, GPT_AT + at, length)?).ok();
     let first_sector = field(72, 8)?;

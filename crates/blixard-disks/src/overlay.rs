@@ -76,7 +76,8 @@ pub fn fill(path: &Path, image: &BaseDisk) -> io::Result<()> {
         OUTPUT,
     ];
 
-    // The tool has another user, and opens the file again. The folder keeps all other users out.
+    // `qemu-img` may run as another user, and opens the file again, so the file must be writable by all for now. The
+    // mode of the folder keeps other users out.
     let output = OpenOptions::new().read(true).write(true).open(path)?;
     output.set_permissions(Permissions::from_mode(0o666))?;
     let tool = tool::Converter::start(

@@ -24,8 +24,8 @@ pub enum Piece {
         bytes: u64,
         /// Size of the content that follows, in chunks.
         chunks: u64,
-        /// True if only the content follows that was written after an earlier point, which the receiver has named. All
-        /// other content is as it was then.
+        /// True if only the content that was written since an earlier point follows. The receiver has named that point,
+        /// and all other content is unchanged since then.
         is_incremental: bool,
     },
     /// The number of a chunk, and its content.

@@ -252,7 +252,7 @@ fn check_cluster(
         let offset_bits = 62 - (header.cluster_bits - 8);
         let offset = entry & ((1 << offset_bits) - 1);
         let further_sectors = (entry & (COMPRESSED - 1)) >> offset_bits;
-        // The last sector may be incomplete at the end of the file, but it must begin there.
+        // The file may end within the last sector, but that sector must begin inside the file.
         if offset.max((offset / 512 + further_sectors) * 512) >= file_bytes {
             return refuse(format!(
                 "it is cut off: compressed data at {offset} reaches beyond its end at {file_bytes}"

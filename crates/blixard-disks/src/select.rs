@@ -97,7 +97,8 @@ pub(super) fn disk(
         .map_or("", |other| &other.name);
     let file = chosen.extract(&mut archive, scratch)?;
 
-    // Boot sectors and CDs are also found among the files of an operating system, and beside disks of unknown formats.
+    // A file that only looks like a raw disk or a CD may be one of the files of an operating system, or lie beside the
+    // real disk in an unknown format. So it is refused if the unrecognised files together are larger.
     if chosen.role != Role::Image && unknown_bytes > file.metadata()?.len() {
         return Err(Flaw::Refused(format!(
             "{:?} may be its disk, but most of the archive is other files, such as {largest:?}; unpack it, and import \
@@ -194,7 +195,8 @@ fn described_disks(archive: &mut Archive, candidates: &[Candidate]) -> Result<Ve
     let mut names = Vec::new();
     for DiskFile { name, bytes } in ovf::disk_files(&archive.text(&descriptor)?) {
         let name = descriptor.sibling(&name);
-        // The length of a whole file is in the archive. Descriptors that were edited later often have an old one.
+        // The size in the descriptor is checked only for a file in chunks. The archive itself has the length of any
+        // other file, and a descriptor that was edited later often has an outdated size.
         let is_chunked = archive.entries().iter().all(|entry| entry.name != name);
         let found = candidates
             .iter()

@@ -78,7 +78,8 @@ fn run(
 ) -> io::Result<ToolOutput> {
     let deadline = Instant::now() + limit;
     let (program, arguments) = split(command)?;
-    // When QEMU quits, it drops the answers that a pipe has not taken yet. A file takes all at once.
+    // The output goes to a file instead of a pipe. When QEMU quits, it drops the output that a full pipe has not
+    // accepted yet, while a file accepts every write at once.
     let mut stdout = output_file()?;
     let mut child = Command::new(program)
         .args(arguments)

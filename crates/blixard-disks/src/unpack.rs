@@ -67,7 +67,8 @@ pub(super) fn prepare(mut file: File, scratch: &Scratch) -> Result<Option<File>,
     let kind = Kind::of(&head);
     let options = convert::options(kind, &head, &file, is_packed)?;
 
-    // The node inspects the disk again, but only after an upload of minutes.
+    // The disk is checked here already, so that a bad disk fails early. The node checks it too, but only after an
+    // upload of minutes.
     let bytes = file.metadata()?.len();
     if kind == Some(Kind::Qcow2) {
         let has_compressed_clusters = qcow2::check(&mut file, bytes)?.has_compressed_clusters;
@@ -93,8 +94,8 @@ pub(super) fn head_of(file: &mut File) -> io::Result<Vec<u8>> {
     Ok(head)
 }
 
-/// Removes all compressions and archives around a file that was within `layers` of them. Returns `None` for an archive
-/// without a disk.
+/// Removes all compressions and archives around a disk. `layers` counts those that have been removed so far. Returns
+/// `None` for an archive without a disk.
 fn unpack(mut file: File, layers: usize, scratch: &Scratch) -> Result<Option<File>, Flaw> {
     let inner = |file| unpack(file, layers + 1, scratch);
     match Kind::of(&head_of(&mut file)?) {

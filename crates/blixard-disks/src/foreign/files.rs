@@ -24,7 +24,7 @@ pub struct ForeignFiles {
     archive: Archive,
     /// Path of the archive or the folder.
     path: PathBuf,
-    /// Name and content of the boot disk, if its choice has converted it.
+    /// Name and content of the boot disk, if `choose_boot_disk` has already converted it. `disk` then reuses the file.
     boot_disk: Option<(String, File)>,
 }
 
@@ -78,7 +78,8 @@ fn open(path: &Path, folder: Option<&Path>) -> Result<(ForeignVm, ForeignFiles),
                 "two of its disks would be read from {name:?}; {advice}"
             )));
         }
-        // A copy of a block device has a name of its own, and any format.
+        // The user may have copied a raw disk or a block device to a file in another format. If `locate` has added
+        // `.qcow2` to the name, that ending overrides the description. So does the ending `.raw`.
         disk.is_raw &= given.ends_with(&name) || !name.ends_with(".qcow2");
         disk.is_raw |= name.ends_with(".raw");
         // A running guest is refused before any disk is converted.
@@ -95,8 +96,8 @@ fn open(path: &Path, folder: Option<&Path>) -> Result<(ForeignVm, ForeignFiles),
     Ok((vm, files))
 }
 
-/// Returns true if the copy of a block device has its bytes, and false if it is a qcow2 image of them. A guest can write
-/// any header to its own disk, so only the size in the description tells them apart.
+/// Returns true if the copy of a block device is raw, and false if it is a qcow2 image. A guest can write a qcow2
+/// header to its own disk, so only the disk size in the description tells the two cases apart.
 fn is_raw_copy(file: &mut File, described_bytes: Option<u64>) -> Result<bool, Flaw> {
     let is_qcow2 = Kind::of(&unpack::head_of(file)?) == Some(Kind::Qcow2);
     if !is_qcow2 || described_bytes == Some(file.metadata()?.len()) {
@@ -188,7 +189,8 @@ fn chunk_name(name: &str, index: usize) -> String {
 }
 
 impl ForeignFiles {
-    /// Returns the name of the file for a disk. Of a path that leads elsewhere, only the last part counts.
+    /// Returns the name of the file for a disk, whose path in the description is `given`. If that path is absolute or
+    /// contains `..`, only its last component is looked up.
     fn locate(&mut self, given: &str, description: Option<&Entry>) -> Result<String, Flaw> {
         let last = given.rsplit('/').next().unwrap_or(given);
         let is_below = !given.starts_with('/') && given.split('/').all(|part| part != "..");
@@ -224,8 +226,9 @@ impl ForeignFiles {
         })
     }
 
-    /// Makes the disk that boots the first of a VM: the one with the `wanted` name, else the one that the description
-    /// names, else the first with boot records. It converts disks like [`Self::disk`], and blocks.
+    /// Chooses the boot disk, and moves it to the front of `vm.disks`. It is the disk with the `wanted` name, else the
+    /// disk that the description boots from, else the first disk with the strongest signs of an operating system. The
+    /// call converts disks like [`Self::disk`], and blocks.
     pub fn choose_boot_disk(
         &mut self,
         vm: &mut ForeignVm,
@@ -261,7 +264,8 @@ impl ForeignFiles {
             if best.is_none_or(|(_, best_signs)| signs > best_signs) {
                 best = Some((index, signs));
             }
-            // Only the file of a certain choice is kept, so that the folder needs room for one disk at a time.
+            // The converted file is kept only when this disk is sure to be chosen, so that the folder needs room for
+            // one disk at a time.
             if signs == BootSigns::System {
                 self.boot_disk = Some((name, file));
                 break;
@@ -309,7 +313,8 @@ impl ForeignFiles {
             ),
         };
 
-        // Only a raw disk may have any content, such as that of LVM or none at all.
+        // A disk that is known to be raw may hold anything, such as LVM or no data at all. So it skips
+        // `unpack::prepare`, which refuses content that it does not recognise.
         let converted = if is_raw {
             file.rewind()?;
             Some(convert::to_qcow2(

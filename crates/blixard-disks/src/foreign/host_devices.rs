@@ -1,5 +1,5 @@
-//! Describes the devices of its host that a VM has had. Only an admin can name them, and the new host may have them at
-//! other addresses.
+//! Describes the host devices that were passed through to an imported VM. The import cannot keep them: only an admin
+//! can register a device, and the new host may have it at another address.
 
 use blixard_core::{DeviceIds, PciAddress, UsbPort};
 

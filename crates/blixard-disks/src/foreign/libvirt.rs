@@ -13,7 +13,7 @@ const WITHOUT_EFFECT: &str = "metadata title description currentMemory resource 
     on_crash pm os/boot os/bootmenu features/acpi features/apic features/pae features/vmport features/smm \
     features/hyperv clock/timer devices/emulator devices/controller devices/input devices/graphics devices/video \
     devices/audio devices/console devices/rng devices/tpm devices/memballoon";
-/// Such elements of a disk and of a network card.
+/// The same list for the child elements of a disk, and for those of a network card.
 const DISK_WITHOUT_EFFECT: &str = "address alias backingStore driver target boot source/seclabel";
 const CARD_WITHOUT_EFFECT: &str = "address alias target source driver rom boot";
 /// Channels of the guest agent, which each VM has, and of SPICE, which goes with its screen.
@@ -191,7 +191,7 @@ fn is_usual_channel(channel: &Element) -> bool {
     name.is_some_and(|name| USUAL_CHANNELS.contains(&name))
 }
 
-/// Returns a disk with its place in the boot order. Other drives have none.
+/// Returns a disk with its place in the boot order. Returns `None` for any other drive, such as a CD drive.
 fn read_drive(
     drive: &Element,
     has_virtio_scsi: bool,

@@ -1,7 +1,8 @@
 //! Reads VMs of other hypervisors: their hardware from a description, and their disks from the files that it names.
 //!
-//! Nothing is dropped by default. A reader keeps an element or key, lists it as not kept, or dismisses it because no
-//! guest can tell. Each one that it has not asked for is listed too.
+//! No setting is dropped silently. The reader of a format does one of three things with each element or key: it keeps
+//! the setting, it lists the setting in `not_kept` (`lose`), or it ignores a setting that no guest can notice
+//! (`dismiss`). Every setting that the reader has never looked at is listed in `not_kept` too.
 
 mod files;
 mod host_devices;
@@ -78,7 +79,7 @@ pub struct ForeignDisk {
     is_device: bool,
     /// Length of a file that is stored in chunks.
     chunked_bytes: Option<u64>,
-    /// Bus that replaces its controller.
+    /// Bus here that is closest to the disk's controller in the old hypervisor.
     bus: DiskBus,
 }
 
@@ -152,7 +153,8 @@ impl ForeignVm {
         self.hardware.disk_bus = self.disks[0].bus;
     }
 
-    /// Describes each further disk that gets another bus than the one which replaces its controller.
+    /// Returns a note for each disk after the first that does not get the bus closest to its old controller. Those
+    /// disks become volumes, whose bus follows from that of the boot disk.
     pub fn changed_buses(&self) -> Vec<String> {
         let new_bus = match self.hardware.disk_bus {
             DiskBus::Virtio => DiskBus::Scsi,
@@ -170,6 +172,7 @@ impl ForeignVm {
         changes
     }
 
+    /// Adds a property that the imported VM loses to `not_kept`, unless it is already listed.
     fn lose(&mut self, what: impl Into<String>) {
         let mut what: String = what.into().chars().take(300).collect();
         if self.not_kept.len() >= NOTES_MAX {
@@ -256,7 +259,8 @@ impl ForeignVm {
         });
     }
 
-    /// Sets what Windows expects of a machine that does not say it.
+    /// Sets the hardware that Windows expects. A reader calls this when the description names Windows as the guest's
+    /// system.
     fn expect_windows(&mut self) {
         self.hardware.local_time = true;
         self.hardware.hyperv = true;

@@ -14,10 +14,10 @@ const SYSTEM_WITHOUT_EFFECT: &str = "Info Name AnnotationSection EulaSection Pro
     BootOrderSection VirtualHardwareSection/Info VirtualHardwareSection/System";
 const ITEM_WITHOUT_EFFECT: &str = "Address AddressOnParent AllocationUnits AutomaticAllocation Caption Config \
     Connection Description ElementName InstanceID Parent ResourceSubType";
-/// Such elements of VirtualBox's hardware. They repeat the items, or describe VirtualBox itself.
+/// Ignored elements of VirtualBox's hardware. They repeat the OVF's `Item` elements, or describe VirtualBox itself.
 const VIRTUALBOX_WITHOUT_EFFECT: &str = "BIOS Boot Chipset Clipboard CPU Display DragAndDrop Firmware \
     GuestProperties HID IO Memory Paravirt Platform RemoteDisplay StorageControllers USB VideoCapture Recording";
-/// Settings of VMware whose names the `.vmx` file does not have.
+/// Prefixes of ignored VMware settings that occur in an OVF, but not under this name in a `.vmx` file.
 const VMWARE_WITHOUT_EFFECT: [&str; 6] = [
     "bootoptions.",
     "cpuhot",
@@ -161,7 +161,8 @@ fn read_items(
     for item in items {
         let get = |name| item.text_at(name).unwrap_or_default();
         let resource = get("HostResource").rsplit('/').next().unwrap_or_default();
-        // The numbers are those of CIM_ResourceAllocationSettingData.
+        // The numbers are those of CIM_ResourceAllocationSettingData: 3 is a CPU, 4 memory, 10 a network card, 14 a
+        // floppy drive, 15 and 16 a CD or DVD drive, 17 and 31 a disk.
         match get("ResourceType") {
             "3" => {
                 vm.vcpus = Some(number("number of processors", get("VirtualQuantity"))?);
@@ -367,7 +368,7 @@ fn read_virtualbox(machine: &Element, vm: &mut ForeignVm) {
             device.dismiss();
         }
     }
-    // The items have the sound card.
+    // `read_items` has already listed the sound card as not kept.
     hardware.dismiss_all("AudioAdapter");
     hardware.dismiss_all(VIRTUALBOX_WITHOUT_EFFECT);
     machine

@@ -10,7 +10,7 @@ const BUSES: [&str; 4] = ["ide", "scsi", "virtio", "sata"];
 /// Keys that describe the old host, or hardware that each VM has here.
 const WITHOUT_EFFECT: &str =
     "meta digest description agent vga tablet hotplug kvm acpi machine vmgenid rng0 serial0";
-/// Such options of a disk and of a network card.
+/// The same list for the options of a disk, and for those of a network card.
 const DISK_WITHOUT_EFFECT: [&str; 8] = [
     "aio",
     "backup",
@@ -37,6 +37,7 @@ fn settings(text: &str) -> Settings {
         .collect()
 }
 
+/// Returns true if the text is the configuration of a Proxmox VM or container.
 pub(super) fn is_one(text: &str) -> bool {
     settings(text)
         .keys()
@@ -174,7 +175,8 @@ fn read_devices(settings: &Settings, vm: &mut ForeignVm) {
         .get("scsihw")
         .is_some_and(|model| model.starts_with("virtio"));
     for ((kind, _), key) in devices {
-        // This is read only for known kinds, so that all other keys are reported as unread.
+        // `get` marks a key as read. The closure calls it only for known kinds, so all other keys are reported as
+        // unread.
         let value = || settings.get(key).unwrap_or_default();
         let loss = match kind {
             "virtio" => read_drive(vm, key, value(), DiskBus::Virtio),
@@ -204,7 +206,8 @@ fn is_disk(key: &str, value: &str) -> bool {
         && !main_option(value, "file").contains("cloudinit")
 }
 
-/// Adds a disk. Returns the loss of another drive.
+/// Adds the drive to the VM if it is a disk, and lists a CD as not kept. For a cloud-init drive, it returns the note
+/// for `not_kept`.
 fn read_drive(vm: &mut ForeignVm, key: &str, value: &str, bus: DiskBus) -> Option<String> {
     let volume = main_option(value, "file");
     if volume.contains("cloudinit") {
@@ -255,9 +258,9 @@ fn bytes_of(size: &str) -> Option<u64> {
     digits.parse::<u64>().ok()?.checked_mul(1 << (10 * power))
 }
 
-/// Adds a card. Returns the loss of its firewall.
+/// Adds a card. Returns a note for `not_kept` if the card has a firewall.
 fn read_card(vm: &mut ForeignVm, key: &str, value: &str) -> Option<String> {
-    // The first option is `MODEL=ADDRESS`, unless both have names.
+    // The first option is `MODEL=ADDRESS`, unless the value has the form `model=MODEL,macaddr=ADDRESS`.
     let first = value.split(',').next().unwrap_or_default();
     let (model, address) = match (option(value, "model"), first.split_once('=')) {
         (Some(model), _) => (model, None),

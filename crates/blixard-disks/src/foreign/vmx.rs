@@ -18,7 +18,7 @@ const WITHOUT_EFFECT: &str = "annotation bios checkpoint cleanshutdown config eh
     gui guestinfo guestos hpet isolation mem migrate mks monitor numa nvram pcibridge powertype remotedisplay replay \
     sched softpoweroff svga tools toolscripts toolsinstallmanager usb usb_xhci uuid vc vcpu virtualhw vm vmci \
     vmotion vmware vmxstats vtpm";
-/// Last parts of such keys of a drive, a controller or a card.
+/// Ignored properties of a drive, a controller or a card: the part of a key after the name of the device.
 const DEVICE_WITHOUT_EFFECT: &str = "addresstype address generatedaddress generatedaddressoffset networkname \
     connectiontype vnet displayname linkstatepropagation uptcompatibility wakeonpcktrcv pcislotnumber virtualdev \
     saswwid redo autodetect clientdevice startconnected allowguestconnectioncontrol present";
@@ -59,6 +59,7 @@ fn unquoted(value: &str) -> String {
     )
 }
 
+/// Returns true if the text is a `.vmx` file.
 pub(super) fn is_one(text: &str) -> bool {
     let settings = settings(text);
     settings
@@ -167,7 +168,7 @@ fn report_ignored_lines(text: &str, vm: &mut ForeignVm) {
 }
 
 fn report_the_rest(settings: &Settings, vm: &mut ForeignVm) {
-    // `has` notes keys as read, so the list comes first.
+    // `is` and `has` mark keys as read, so the unread keys are collected before the loop calls them.
     for (key, _) in Vec::from_iter(settings.unread()) {
         let (device, property) = key.split_once('.').unwrap_or((key, ""));
         let kind = device.trim_end_matches(|c: char| c.is_ascii_digit() || c == ':');
@@ -191,8 +192,8 @@ fn report_the_rest(settings: &Settings, vm: &mut ForeignVm) {
     }
 }
 
-/// Sets the UUID that a guest sees for the bytes of `uuid.bios`. From version 13 of the hardware, it reads the first
-/// three fields as little-endian.
+/// Sets the UUID that a guest sees for the bytes of `uuid.bios`. From version 13 of VMware's virtual hardware on, the
+/// guest reads the first three fields as little-endian.
 pub(super) fn set_uuid(vm: &mut ForeignVm, bytes: &str, version: Option<u32>) {
     vm.set_uuid(bytes);
     if version.is_some_and(|version| version >= 13)
