@@ -9,7 +9,8 @@ fn is_enabled() -> bool {
         .is_ok_and(|text| text.starts_with(b"Y"))
 }
 
-/// Returns the step that lets this program use namespaces, on a host with AppArmor.
+/// Returns advice for the admin on how to let this program use user namespaces. Returns `None` on a host without
+/// AppArmor.
 pub fn router_advice() -> Option<String> {
     let program = std::env::current_exe().ok().filter(|_| is_enabled())?;
     Some(format!(
@@ -19,7 +20,8 @@ pub fn router_advice() -> Option<String> {
     ))
 }
 
-/// Returns the step that lets `swtpm` keep its state below a folder, on a host that has a profile for it.
+/// Returns advice for the admin on how to let `swtpm` keep its state below a folder. Returns `None` if AppArmor does
+/// not confine `swtpm` on this host.
 pub(crate) fn tpm_advice(folder: &Path) -> Option<String> {
     const PROFILE: &str = "/etc/apparmor.d/usr.bin.swtpm";
     if !is_enabled() || !Path::new(PROFILE).exists() {

@@ -4,10 +4,11 @@ use std::path::PathBuf;
 
 use crate::spec::DiskFormat;
 
-/// Disks that one start of a guest gets until it ends.
+/// Disks that are attached to one run of a guest, and last at most until that run ends.
 #[derive(Debug, Clone)]
 pub struct ServedDisks {
-    /// Time of that start, as in [`Running`](crate::Running). No other start gets the disks.
+    /// Start time of that run, as in [`Running`](crate::Running). A guest with another start time does not get the
+    /// disks.
     pub since_ms: u64,
     /// Folder with the sockets of the NBD servers. The hypervisor's user must be allowed to enter it and to connect.
     pub folder: PathBuf,

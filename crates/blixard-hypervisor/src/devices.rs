@@ -58,8 +58,8 @@ pub(crate) fn open_vhost() -> io::Result<File> {
         .open("/dev/vhost-net")
 }
 
-/// Creates a device in the calling thread's namespace, or takes one that `ip tuntap add` has made for this user. It ends
-/// with its last descriptor.
+/// Creates a device in the calling thread's namespace, or takes one that `ip tuntap add` has made for this user. The
+/// kernel deletes the device when its last descriptor is closed.
 #[allow(unsafe_code)]
 pub fn create(name: &str, kind: Kind) -> io::Result<OwnedFd> {
     let device = open_driver()?;

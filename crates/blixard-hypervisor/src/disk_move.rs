@@ -35,7 +35,7 @@ use crate::spec::BaseDisk;
 pub struct DiskMove {
     /// Id of the disk, which is the name of its folder.
     pub disk: String,
-    /// Kind of that folder, unless it is that of a VM.
+    /// Kind of that folder; `None` for the folder of a VM.
     pub place: Option<Place>,
     /// VM whose guest may use the disk.
     pub vm: Option<String>,
@@ -56,7 +56,7 @@ pub(crate) struct MirrorRecord {
     pub(crate) lun: Option<u8>,
 }
 
-/// Gives a folder its staged disk, unless that was withdrawn. The caller flushes the folder.
+/// Makes the staged copy the disk of the folder. Fails if the copy was withdrawn. The caller flushes the folder.
 pub(crate) fn commit(folder: &Path) -> io::Result<()> {
     fs::rename(folder.join(STAGED_FILE), folder.join(DISK_FILE))
 }
@@ -99,6 +99,8 @@ impl PoolFiles {
             return Ok(());
         };
         let disk = folder.join(DISK_FILE);
+        // A disk in a pool is a symlink, and `previous` links to the old file. If the disk still links there too, the
+        // move was not committed, and only the extra link is removed.
         let is_replaced = if fs::symlink_metadata(&disk).is_ok_and(|metadata| metadata.is_file()) {
             true
         } else {
@@ -175,8 +177,8 @@ fn is_locked(file: &File) -> io::Result<bool> {
     Ok(i32::from(lock.l_type) != libc::F_UNLCK)
 }
 
-/// The disks that are being opened, and those that change their pool. A disk that is opened never waits for its copy,
-/// but makes that invalid.
+/// Tracks the disks that are being opened, and those that change their pool. An opener never waits for a running copy
+/// of the disk. Instead the copy becomes invalid, and its move fails.
 #[derive(Default)]
 pub(crate) struct DiskUses(Mutex<BTreeMap<String, DiskUse>>);
 

@@ -1,7 +1,7 @@
 //! Interface of every driver, and its errors.
 //!
-//! A driver has one trait for each of its jobs. No method has a default, so the compiler names all that a new driver
-//! lacks.
+//! A driver has one trait for each of its jobs. Only `usb_obstacle` has a default, so the compiler names every other
+//! method that a new driver lacks.
 
 mod disks;
 mod guests;

@@ -242,7 +242,8 @@ impl Shared {
         }
     }
 
-    /// Gives the disk of a VM a file, by which it is known outside the folders of VMs.
+    /// Creates an empty file for the disk of a VM. A fake disk has no file otherwise, but once its folder has moved, as
+    /// to the replicas, only the file shows that it holds a disk.
     fn write_disk_file(&self, vm: &str) -> io::Result<()> {
         match self.folder(vm) {
             Some(folder) if self.has_disk(&self.lock(), vm) => {
@@ -270,7 +271,7 @@ impl Shared {
         has_run && matches!(folder.launch(), Ok(Some(launch)) if !launch.disks.is_empty())
     }
 
-    /// Changes the files of a VM.
+    /// Runs `change`, which changes the files of a VM, under the lock. Then drops the cached state of that VM.
     fn change<T>(&self, vm: &str, change: impl FnOnce() -> T) -> T {
         let mut guests = self.lock();
         let changed = change();

@@ -98,7 +98,7 @@ pub(crate) enum FileAccess {
 pub(crate) enum Origin {
     #[default]
     Boot,
-    /// It comes from another host, where it has started at this time.
+    /// The guest migrates from another host. The value is its start time there, in milliseconds since 1970.
     Host(Option<u64>),
     /// It was suspended, with this many MiB of memory.
     File(u64),
@@ -129,7 +129,8 @@ pub(crate) struct Plan {
     /// True if `machine.json` belongs to this run.
     #[serde(default)]
     pub(crate) has_machine_record: bool,
-    /// True if the hypervisor inherits a third monitor after the sockets. A node of an earlier release plans none.
+    /// True if the hypervisor inherits a third QMP monitor after the sockets, with which the guard's lease thread
+    /// pauses and resumes the guest. It is false in a plan that a node of an earlier release has written.
     #[serde(default)]
     pub(crate) has_pause_monitor: bool,
     /// Present for a guest that starts paused.
@@ -155,7 +156,8 @@ pub(crate) struct Plan {
     /// Descriptors at which the hypervisor inherits a vhost-net device each.
     #[serde(default)]
     pub(crate) vhost_descriptors: Vec<i32>,
-    /// True if the guard commits the change of a disk's pool. That of an earlier release does not.
+    /// True if the guard commits the move of a disk to another pool (see `disk_move.rs`). The guard of an earlier
+    /// release does not.
     #[serde(default)]
     pub(crate) commits_mirrors: bool,
     /// Files of the IOMMU groups that the hypervisor opens.
@@ -211,7 +213,9 @@ pub(crate) struct Folder {
 /// Size of each of the two flash chips of ARM's machine. The UEFI variables lie in the first [`CHUNK_BYTES`] of theirs.
 pub(crate) const FLASH_BYTES: u64 = 64 << 20;
 
-/// Returns the length of the part of a firmware file that has content, or more than a point can take.
+/// Returns the number of bytes to read of a firmware file with this length. Of an ARM flash chip, only the first chunk
+/// has content. Any other file that is longer than a chunk gives one byte more than a chunk, so that the caller can
+/// tell that it is too large for a point.
 pub(crate) fn used_bytes(file_bytes: u64) -> u64 {
     match file_bytes {
         FLASH_BYTES => CHUNK_BYTES,
@@ -219,7 +223,7 @@ pub(crate) fn used_bytes(file_bytes: u64) -> u64 {
     }
 }
 
-/// Reads that part of a firmware file.
+/// Reads the first `used_bytes` of a firmware file.
 pub(crate) fn read_firmware_file(path: &Path) -> io::Result<Vec<u8>> {
     let file = File::open(path)?;
     let bytes = used_bytes(file.metadata()?.len());
@@ -303,8 +307,9 @@ impl Folder {
         self.path.join(DISK_MARK_FILE).try_exists()
     }
 
-    /// Marks the folder if it has a disk, or if its last run had one. Older releases leave no mark, but their plan names
-    /// the disk until [`clear_run`](Self::clear_run).
+    /// Writes the file `disk.made` if the folder has a disk, or if its last run had one. With that mark, a disk that
+    /// goes missing is not replaced by an empty one. Older releases leave no mark, but their plan names the disk until
+    /// [`clear_run`](Self::clear_run).
     pub(crate) fn mark_disk(&self) -> io::Result<()> {
         let names_disk = |plan: Plan| {
             plan.files
@@ -369,7 +374,7 @@ impl Folder {
             .write_all_at(&content, 0)
     }
 
-    /// Takes the lock that a vm's guard holds. Returns none when another process holds it.
+    /// Takes the lock that a vm's guard holds. Returns `None` when another process holds it.
     pub(crate) fn lock(&self) -> io::Result<Option<Flock<File>>> {
         let file = OpenOptions::new()
             .create(true)
@@ -480,7 +485,7 @@ pub(crate) fn remove_file(path: &Path) -> io::Result<bool> {
     })
 }
 
-/// Reads a JSON record; returns none when the file does not exist.
+/// Reads a JSON record; returns `None` when the file does not exist.
 pub(crate) fn read_record<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     let file = match File::open(path) {
         Ok(file) => file,

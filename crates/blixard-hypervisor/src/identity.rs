@@ -36,7 +36,7 @@ impl ProcessIdentity {
         })
     }
 
-    /// Opens a handle of the process; none when it has ended.
+    /// Opens a handle of the process; `None` when it has ended.
     pub(crate) fn open(&self) -> Option<ProcessHandle> {
         let pid = Pid::from_raw(i32::try_from(self.pid).ok()?)?;
         let handle = pidfd_open(pid, PidfdFlags::empty()).ok()?;
@@ -47,7 +47,8 @@ impl ProcessIdentity {
 
     /// Returns true while the process runs. A process that waits to be reaped does not count.
     pub(crate) fn is_alive(&self) -> bool {
-        // If the guard of a running guest counted as ended, the guest would be killed and launched again.
+        // When this process lacks descriptors or memory for the check, the other process counts as alive. If the guard
+        // of a running guest counted as ended, the guest would be killed and launched again.
         self.check().unwrap_or_else(|error| is_shortage(&error))
     }
 

@@ -135,7 +135,7 @@ pub struct NetworkCard {
     pub publish: Vec<PortForward>,
     /// Folder of the router that gives the card a tap. Without one, the card is behind a NAT of its own.
     pub router: Option<PathBuf>,
-    /// LAN that the card is in, instead of both.
+    /// LAN that the card is in. Such a card uses neither a router nor a NAT of its own.
     pub lan: Option<Lan>,
     /// Model that the guest sees.
     pub model: CardModel,

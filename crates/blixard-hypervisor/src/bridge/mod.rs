@@ -136,13 +136,15 @@ impl Links {
         }
     }
 
-    /// Makes a tap a port of its bridge. It is down until it is in no other VLAN than its own.
+    /// Makes a tap a port of its bridge. The tap stays down until its VLAN is set, so that no frame reaches another
+    /// VLAN.
     fn connect(&self, port: &Port) -> io::Result<()> {
         let Port {
             tap, bridge: name, ..
         } = port;
         let bridge = self.usable(name, port.vlan).map_err(io::Error::other)?;
-        // A bridge takes the lowest hardware address and the lowest MTU of its ports. Both must stay as they are.
+        // A bridge takes the lowest MAC address and the lowest MTU of its ports, and the tap must change neither. So
+        // the tap gets the bridge's MTU and a high address. Inverting `b` makes that address differ from the guest's.
         let [_, b, c, d, e, f] = port.mac;
         let mac = MacAddress([0xfe, !b, c, d, e, f]);
         let mtu = bridge.mtu;

@@ -47,7 +47,8 @@ impl VlanRange {
 }
 
 impl Links {
-    /// Returns the problems of a bridge that guests can be connected to. A program that fails adds none.
+    /// Returns the problems of a bridge that guests can be connected to. If a program such as `bridge` or `nft` fails,
+    /// the problems that it would show are left out.
     pub fn problems(&self, name: &str, vlan: Option<u16>) -> Vec<Problem> {
         let Some(bridge) = self.find(name) else {
             return Vec::new();
@@ -123,8 +124,9 @@ fn has_line(path: &str, wanted: &str) -> bool {
     fs::read_to_string(path).is_ok_and(|text| text.lines().any(|line| line == wanted))
 }
 
-/// Docker passes the frames of all bridges through the host's forward chain, and sets the policy of that to drop.
-/// firewalld ends that chain with a rule that rejects all.
+/// Returns a problem if the host's firewall drops the frames that cross the bridge. Docker passes the frames of all
+/// bridges through the host's forward chain, and sets that chain's policy to drop. firewalld ends that chain with a
+/// rule that rejects all packets.
 fn filter_problem(bridge: &Link) -> Option<Problem> {
     let name = &bridge.ifname;
     if bridge.setting("nf_call_iptables") == 0

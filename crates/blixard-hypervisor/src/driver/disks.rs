@@ -52,7 +52,8 @@ pub trait DiskControl {
     /// earlier replica is set aside. It does nothing if the disk has no folder.
     fn demote(&self, id: &str, is_vm: bool) -> Result<(), GuestError>;
 
-    /// Returns an upper bound of the bytes that a running guest has written since a receiver's point, if it has a record.
+    /// Returns an upper bound of the bytes that a running guest has written since the receiver's point named `mark`.
+    /// Returns `None` if that is unknown, as when the hypervisor has no dirty bitmap for that point.
     fn changed_bytes(&self, vm: &str, receiver: &str, mark: &str) -> Option<u64>;
 
     /// Moves a disk to another pool, also while a guest uses it. No point of that guest can be read meanwhile. After an
@@ -64,7 +65,8 @@ pub trait DiskControl {
     #[doc(hidden)]
     fn end_disk_moves(&self) -> Result<(), GuestError>;
 
-    /// Frees what [`read_point`](Self::read_point) of an earlier process has left in a running hypervisor.
+    /// Frees the resources that a [`read_point`](Self::read_point) call of an earlier node process has left in a
+    /// running hypervisor.
     fn end_point(&self, vm: &str) -> Result<(), GuestError>;
 
     /// Replaces the disks and the firmware files of a stopped VM by a point. Changes nothing before it has all pieces, and

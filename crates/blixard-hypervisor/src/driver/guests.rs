@@ -15,8 +15,8 @@ use crate::spec::PortForward;
 
 /// Reaches and changes running guests.
 pub trait GuestControl {
-    /// Publishes exactly these ports of a running vm, and grows its disk to this size. Does nothing for what already
-    /// holds, so the call can be repeated after a failure.
+    /// Publishes exactly these ports of a running vm, and grows its disk to this size. Skips each change that is
+    /// already in effect, so the call can be repeated after a failure.
     fn adjust(
         &self,
         vm: &str,
@@ -31,26 +31,29 @@ pub trait GuestControl {
     /// Returns a connected stream socket into a running vm. A port on which the guest does not listen closes it.
     fn tunnel(&self, vm: &str, end: TunnelEnd) -> Result<OwnedFd, GuestError>;
 
-    /// Asks the agent in a running guest for facts. Returns none while the guest runs no agent.
+    /// Asks the agent in a running guest for facts. Returns `None` while the guest runs no agent.
     fn guest_facts(&self, vm: &str) -> Result<Option<GuestFacts>, GuestError>;
 
-    /// Puts these images into the CD drives that a running guest has, and empties its other drives. Does nothing for what
-    /// already holds.
+    /// Puts these images into the CD drives that a running guest has, and empties its other drives. Skips each change
+    /// that is already in effect.
     fn change_cds(&self, vm: &str, cds: &[Option<crate::BaseDisk>]) -> Result<(), GuestError>;
 
     /// Sets the limits for the disks that a running guest has now. Each run begins without limits.
     fn limit_disks(&self, vm: &str, limits: crate::DiskLimits) -> Result<(), GuestError>;
 
-    /// Gives a running guest these volumes in these sizes, and leaves its others. Does nothing for what already holds.
+    /// Gives a running guest these volumes in these sizes. Its other volumes stay attached. Skips each change that is
+    /// already in effect.
     fn plug_volumes(&self, vm: &str, volumes: &[Volume]) -> Result<(), GuestError>;
 
-    /// Returns the paths at which a guest has a volume mounted, or none if it has the volume and no agent that tells.
+    /// Returns the paths at which a guest has a volume mounted; the list is empty if no guest has the volume. Returns
+    /// `None` if the guest has the volume and the mounts are unknown, for example because no guest agent answers.
     fn volume_mounts(&self, vm: &str, volume: &str) -> Result<Option<Vec<String>>, GuestError>;
 
     /// Takes a volume from a guest, even while it is mounted. Succeeds if no guest of the VM has it.
     fn unplug_volume(&self, vm: &str, volume: &str) -> Result<(), GuestError>;
 
-    /// Gives a running guest read-only disks from servers, and leaves its others. Does nothing for what already holds.
+    /// Gives a running guest read-only disks from servers. Its other served disks stay attached. Skips each disk that
+    /// the guest already has.
     fn attach_served(&self, vm: &str, disks: &crate::ServedDisks) -> Result<(), GuestError>;
 
     /// Takes all served disks from a guest but those with these serial numbers. Succeeds if the VM has no guest.

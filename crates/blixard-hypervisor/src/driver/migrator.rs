@@ -5,7 +5,8 @@
 //! new host:           receive -> await_loaded -> DiskControl::promote -> take_over, or before the promotion: abandon
 //! ```
 //!
-//! A guest that arrives runs in the folder of its replica, where no list shows it. Its guard holds it paused.
+//! The hypervisor of an incoming guest runs in the folder of the VM's replica, so `RunControl::list` does not show it.
+//! Its guard keeps the guest paused.
 
 use std::io;
 use std::os::unix::net::UnixStream;
@@ -34,7 +35,8 @@ pub trait Migrator {
     /// [`stay`](Self::stay). Returns the time for which it has been paused.
     fn complete(&self, vm: &str) -> Result<Duration, GuestError>;
 
-    /// Ends the sending of the guest of a placement, and lets it execute. Only for one that no other host will continue.
+    /// Cancels the outgoing migration of the guest with this epoch, and lets the guest execute here again. The caller
+    /// must be sure that no other host will continue the guest.
     fn stay(&self, vm: &str, epoch: u64) -> Result<(), GuestError>;
 
     /// Starts a hypervisor for a guest of another host, on the replicas of its disks. Returns the stream that it reads.
@@ -45,8 +47,8 @@ pub trait Migrator {
     /// Waits until that hypervisor has accepted the whole stream.
     fn await_loaded(&self, vm: &str) -> Result<(), GuestError>;
 
-    /// Lets a guest that has arrived execute, and returns true once it does. Its writes are recorded for the receiver and
-    /// the mark of `tracking`.
+    /// Lets a guest that has arrived execute, and returns true once it does. `tracking` is a receiver and a mark, as in
+    /// `Tracking`: the guest's writes from now on are recorded in a dirty bitmap under these names.
     fn take_over(&self, vm: &str, tracking: Option<(&str, &str)>) -> Result<bool, GuestError>;
 
     /// Ends a hypervisor that waits in the folder of a replica.

@@ -45,9 +45,9 @@ pub trait RunControl {
     /// Removes a VM like [`remove`](Self::remove), but moves its folder to a new path of the same file system.
     fn remove_to(&self, vm: &str, to: &Path) -> Result<(), RemoveError>;
 
-    /// Blocks until a VM that [`list`](Self::list) or [`find`](Self::find) returned as running has ended, or another
-    /// change of a VM is possible. An end counts even if a later call has shown it. Returns those VMs, each once, and
-    /// none after the timeout.
+    /// Blocks until a VM that [`list`](Self::list) or [`find`](Self::find) returned as running has ended, or until a VM
+    /// may have changed in another way. An end is reported even if a later `list` or `find` has already shown it.
+    /// Returns the ids of those VMs, or an empty set after the timeout.
     fn wait_change(&self, timeout: Duration) -> BTreeSet<String>;
 
     /// Returns the reason why the guest of a running VM does not execute, such as a panic or a full disk.
@@ -62,6 +62,7 @@ pub trait RunControl {
     /// Lets the running guest of a placement execute only while a permit covers it. Fails if none does now.
     fn enforce_lease(&self, vm: &str, epoch: u64, terms: &LeaseTerms) -> Result<(), GuestError>;
 
-    /// Frees a running guest from the terms of all numbers up to this one. Succeeds for a guest that has none.
+    /// Lets a running guest execute without a lease again, unless its `LeaseTerms` have a higher `number`. So a delayed
+    /// call cannot undo a later `enforce_lease`. Succeeds for a guest that is not under a lease.
     fn release_lease(&self, vm: &str, number: u64) -> Result<(), GuestError>;
 }

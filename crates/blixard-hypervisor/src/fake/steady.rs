@@ -1,7 +1,8 @@
-//! Remembers the fake guests that run, so that a host with thousands of them does not read all their files at each look.
+//! Caches the state of running fake guests, so that a host with thousands of them does not read all their files at each
+//! poll.
 //!
-//! Such a guest changes only by a call of a driver. Each driver of the folder appends the VM's id to one file then, which
-//! the others read.
+//! Such a guest changes only when a driver is called. Several drivers may share the root folder, so the driver that
+//! changes a guest appends the VM's id to one file. The other drivers read that file, and drop their cache entry.
 
 use std::collections::HashMap;
 use std::fs::{File, OpenOptions};

@@ -36,7 +36,8 @@ pub(super) struct Claim {
 }
 
 impl Claim {
-    /// Returns a claim that is taken later. The guest may come from another node of this host.
+    /// Returns a claim that does not hold the name yet; `maintain` binds the name once it is free. This is for an
+    /// incoming migration: the source may be another node on this host, whose guard still holds the name.
     pub(super) fn when_free(vm: &str) -> Claim {
         Claim {
             name: format!("blixard-vm-{vm}"),
@@ -73,7 +74,8 @@ impl Claim {
                 guard.pid()
             ));
         }
-        // Every user of the host can bind the name, and must not be able to keep the vm from starting.
+        // If another user holds the name, the guard continues without it. Every user of the host can bind the name, and
+        // must not be able to keep the vm from starting.
         Ok(Claim {
             name,
             listener: bound.map(OnceCell::from).unwrap_or_default(),

@@ -38,7 +38,7 @@ pub(crate) fn request_enforce(folder: &Folder, epoch: u64, terms: LeaseTerms) ->
     send(folder, GuardRequest::Enforce { epoch, terms })
 }
 
-/// Asks a guard to end all protections up to a number.
+/// Asks a guard to stop enforcing the lease, unless its `LeaseTerms` have a higher `number`.
 pub(crate) fn request_release(folder: &Folder, number: u64) -> io::Result<()> {
     send(folder, GuardRequest::Release { number })
 }

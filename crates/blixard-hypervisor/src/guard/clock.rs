@@ -9,9 +9,10 @@ use crate::qmp::Session;
 use crate::qmp::agent::{GuestExec, GuestGetTime, GuestSetTime};
 use crate::sessions;
 
-/// Lag that is left to the guest's own time service. A step would not be more exact.
+/// Largest lag that is left to the guest's own time service. Setting the clock through the agent would not be more
+/// exact.
 const LAG_MAX: Duration = Duration::from_millis(100);
-/// The same for a step with `date`, which takes whole seconds.
+/// Largest lag that is tolerated before the fallback to `date`, which sets only whole seconds.
 const COARSE_LAG_MAX: Duration = Duration::from_secs(2);
 /// Waits before the attempts. An agent refuses while file systems are frozen, and is slow in a guest that has just woken up.
 const WAITS_MS: [u64; 5] = [50, 500, 2_000, 8_000, 30_000];
@@ -23,7 +24,7 @@ pub(super) struct Clock {
 }
 
 impl Clock {
-    /// Has the guest's clock checked soon.
+    /// Asks the thread to check the guest's clock soon. The first call starts the thread.
     pub(super) fn resumed(&mut self, folder: &Folder) {
         if self.requests.is_none() {
             let (requests, received) = mpsc::sync_channel(1);
@@ -75,8 +76,8 @@ fn advance(agent: &mut Session) -> io::Result<()> {
         return Ok(());
     }
     let time = u64::try_from(now().as_nanos()).map_err(io::Error::other)?;
-    // An error says little. In a guest without `hwclock`, newer agents fail after they have set the time, and older
-    // ones before.
+    // The result does not tell whether the time was set, so the lag is measured again. In a guest without `hwclock`,
+    // newer agents fail after they have set the time, and older agents fail before that.
     let _ = agent.execute(&GuestSetTime { time });
     if lag(agent)? > COARSE_LAG_MAX {
         let arg = vec!["-s".to_owned(), format!("@{}", now().as_secs())];

@@ -87,12 +87,12 @@ impl Console {
         self.listener.as_fd()
     }
 
-    /// Returns the time of the next read of the serial line, while the guard pauses.
+    /// Returns the time of the next read of the serial line during the `GATHER` pause, and `None` outside of it.
     pub(super) fn next_read(&self) -> Option<Instant> {
         self.read_again.filter(|again| *again > Instant::now())
     }
 
-    /// Returns the serial line and the events to poll for; none once the hypervisor has closed it.
+    /// Returns the serial line and the events to poll for; `None` once the hypervisor has closed it.
     pub(super) fn serial(&self) -> Option<(BorrowedFd<'_>, PollFlags)> {
         let mut flags = PollFlags::empty();
         flags.set(PollFlags::POLLIN, self.next_read().is_none());

@@ -37,7 +37,8 @@ pub(super) fn open(plan: &Plan, rights: &Rights, last: impl AsFd) -> Result<Vec<
     Ok(descriptors)
 }
 
-/// Gets the tap of a VM from a router. The guard keeps the router's network namespace open until it ends.
+/// Gets the tap of a VM from a router. The guard keeps the router's network namespace open until the guard ends, so the
+/// namespace outlives the router and can be found again at descriptor `NAMESPACE_FD`.
 pub(super) fn tap(router: &Path, vm: Option<VmId>) -> Result<OwnedFd, String> {
     let request = GuestRequest::Tap(vm.ok_or("a router needs the id of a cluster's VM")?);
     let [tap, namespace] = router::request(router, &request)

@@ -13,11 +13,13 @@ const PANIC: &str = "Kernel panic - not syncing: ";
 const PANIC_END: &str = "---[ end ";
 /// Text of Linux before a regular reboot, which shows that an earlier message of a panic was only quoted.
 const REGULAR_REBOOT: &str = "reboot: ";
-/// Output after the message of a panic, beyond which the kernel cannot have halted. A stack trace has 2 to 5 KiB.
+/// Maximum console output after the message of a panic. More output shows that the kernel still runs, and that the
+/// message was only quoted. A stack trace has 2 to 5 KiB.
 const TRACE_BYTES_MAX: usize = 32 << 10;
 /// Beginning of the last line of a container's init, if the workload or a step before it has failed.
 const INIT_FAILURE: &str = "blixard-init: failed: ";
-/// Output after that line, beyond which it was only quoted. The kernel adds a line or two at its power-off.
+/// Maximum console output after that line. More output shows that the line was only quoted. The kernel adds a line or
+/// two at its power-off.
 const AFTER_INIT_BYTES_MAX: usize = 512;
 /// Bytes that are kept of a line.
 const LINE_BYTES_MAX: usize = 160;

@@ -1,4 +1,5 @@
-//! Thread of a guard that lets the guest execute only under the lease of its node. No other code resumes a guest.
+//! Thread of a guard that lets the guest execute only under the lease of its node. No other code resumes a guest,
+//! unless the plan is from an earlier release and lacks the monitor for this thread.
 //!
 //! The guard's main thread writes logs and records, and may wait for a disk. This one uses only memory, the permit and a
 //! monitor of its own. It also starts the hypervisor: the kernel kills a child when the thread that has started it ends,
@@ -33,7 +34,7 @@ pub(super) struct Run {
     pub(super) epoch: u64,
     /// Present for a guest that starts paused.
     pub(super) terms: Option<LeaseTerms>,
-    /// True for a guest that does not boot, and waits for the end of its hold.
+    /// True for a guest that is migrated in or resumed from a file. It stays paused until its hold ends.
     pub(super) is_held: bool,
     pub(super) monitor: PauseMonitor,
 }
@@ -101,7 +102,8 @@ impl LeaseThread {
     }
 
     fn send(&self, message: Message) {
-        // If the thread has ended, so has the hypervisor. A full socket wakes it already.
+        // Both errors are harmless. If the thread has ended, so has the hypervisor. If the socket is full, its unread
+        // bytes wake the thread.
         let _ = self.messages.send(message);
         let _ = (&self.wake).write(&[1]);
     }
@@ -118,7 +120,8 @@ impl LeaseThread {
         self.send(Message::Release(number));
     }
 
-    /// Begins or ends a hold. Returns true once the thread has taken note.
+    /// Begins or ends a hold, during which the thread never resumes the guest. Returns true once the thread has applied
+    /// the change.
     pub(super) fn hold(&self, is_held: bool) -> bool {
         let (answer, answered) = mpsc::sync_channel(1);
         self.send(Message::Hold(is_held, answer));
@@ -135,9 +138,9 @@ impl LeaseThread {
     }
 }
 
-/// Lets this thread pause the guest in time on a busy host: it runs before the hypervisor, which has been started with
-/// the normal priority, and does not wait for pages of the program. Without the rights for that, the timer kills a late
-/// guard more often, which is safe.
+/// Raises this thread's priority and locks the guard's pages in memory, so that the thread pauses the guest in time on
+/// a busy host. The hypervisor has already been started with the normal priority. Both calls may fail for lack of
+/// rights. The timer then kills a late guard more often, which is safe.
 fn prefer_this_thread() {
     let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), NICE);
     let _ = mlockall(MlockAllFlags::CURRENT | MlockAllFlags::ONFAULT);
@@ -224,7 +227,8 @@ impl Control {
             match step {
                 GuardStep::SetTimer(Some(end_ms)) => {
                     self.set_timer(end_ms)?;
-                    // The thread may have been delayed since the decision. The signal of a timer takes a moment.
+                    // The thread may have been delayed since the decision, so that the lease has already ended. The
+                    // timer's signal takes a moment to arrive, and the next step must not resume the guest meanwhile.
                     if boot_time_ms() >= end_ms {
                         return Err(io::ErrorKind::TimedOut.into());
                     }
@@ -237,7 +241,8 @@ impl Control {
         Ok(())
     }
 
-    /// Has the kernel kill this process at a time, also if it is stopped, or the host was suspended until later.
+    /// Sets a timer with which the kernel kills this process at `end_ms` of the boot clock. It also works while the
+    /// process is stopped, and when the host wakes from a suspension after that time.
     fn set_timer(&mut self, end_ms: u64) -> nix::Result<()> {
         let kill = SigEvent::new(SigevNotify::SigevSignal {
             signal: Signal::SIGKILL,

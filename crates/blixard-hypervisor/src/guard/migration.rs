@@ -1,4 +1,5 @@
-//! The guard's part in moves: it ends a switchover that the node does not finish, and saves and loads suspended guests.
+//! The guard's part in migrations: it cancels a switchover that the node does not finish in time, and saves and loads
+//! suspended guests.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -28,10 +29,14 @@ pub(super) struct Migration {
     epoch: u64,
     /// True while the lease thread must not resume the guest.
     is_held: bool,
+    /// True while the hypervisor loads a suspended guest, and until the saved memory is deleted.
     is_loading: bool,
+    /// Writer of the memory file, while the guest is being suspended.
     saving: Option<Writer>,
     pub(super) is_saved: bool,
+    /// Time at which the guard cancels a migration that still waits before its switchover.
     cancel_at: Option<Instant>,
+    /// Time of the next query of the run state, while the hypervisor loads a guest.
     ask_at: Option<Instant>,
 }
 
@@ -56,6 +61,7 @@ impl Migration {
 
     /// Carries out the node's request to hold the guest, or to let it go. Returns false if it cannot.
     pub(super) fn hold(&mut self, is_held: bool, lease: &LeaseThread) -> bool {
+        // A suspension or resumption keeps its own hold. A new hold is refused, and a release has no effect.
         if self.is_loading || self.saving.is_some() || self.is_saved {
             return !is_held;
         }
@@ -96,11 +102,12 @@ impl Migration {
             .map_or(Ok(()), Err)
     }
 
-    /// Lets a guest continue that could not be saved. Returns the reason, unless it was not being saved.
+    /// Ends a failed suspension, and lets the guest continue. Returns the reason of the failure, or `None` if the guest
+    /// was not being saved.
     pub(super) fn give_up(&mut self, reason: String, parts: Parts<'_>) -> Option<String> {
         let written = self.saving.take()?.finish();
         self.discard(parts);
-        // The hypervisor sees only that its socket was closed.
+        // A write error is the better reason, because the hypervisor sees only that its socket was closed.
         Some(written.map_or_else(|error| cannot_write(&error), |_| reason))
     }
 
@@ -146,6 +153,8 @@ impl Migration {
         let is_cause =
             self.is_held || ["inmigrate", "finish-migrate", "postmigrate"].contains(&status);
         if self.is_loading {
+            // The saved memory must be deleted before the guest executes, because it would no longer match the disks.
+            // Until then `is_loading` stays true, and `hold(false)` has no effect.
             self.is_loading = status == "inmigrate" || SavedGuest::discard(parts.folder).is_err();
             self.ask_at = self.is_loading.then(|| Instant::now() + LOAD_POLL);
             self.hold(false, parts.lease);

@@ -1,4 +1,5 @@
-//! Decides which file is a disk after its change of pool. The guard does that, because it lives as long as QEMU.
+//! Commits the move of a running guest's disk to another pool (see `disk_move.rs`). The guard does that instead of the
+//! node, because the guard lives as long as QEMU.
 
 use std::fs::File;
 

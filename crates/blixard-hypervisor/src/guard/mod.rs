@@ -4,8 +4,9 @@
 //! console, writes the console log, accepts requests on `control.sock`, serves viewers on `console.sock`, and records the
 //! end of the run. It never restarts a vm, and it communicates only through the vm's folder.
 //!
-//! It has one main loop (`supervise.rs`), threads for the lease and a TPM, and no memory use that grows with time. If
-//! the guard dies, the kernel kills the hypervisor (parent death signal), so no guest runs without a guard.
+//! It has one main loop (`supervise.rs`), threads for the lease, a TPM and calls that may block, and no memory use that
+//! grows with time. If the guard dies, the kernel kills the hypervisor (parent death signal), so no guest runs without
+//! a guard.
 //!
 //! ```text
 //! plan.json ──> starting ──monitor answers──> running ──stop request──> stopping

@@ -59,7 +59,8 @@ pub(super) fn allow_pci_devices(plan: &Plan, rights: &Rights) -> Result<(), Stri
     if plan.vfio_groups.is_empty() {
         return Ok(());
     }
-    // Without the right to raise the hard limit, QEMU reports if that is too low.
+    // Without the right to raise the hard limit, the soft limit is raised to it. If that is too low, QEMU reports the
+    // error.
     setrlimit(Resource::RLIMIT_MEMLOCK, RLIM_INFINITY, RLIM_INFINITY)
         .or_else(|_| {
             let (_, hard) = getrlimit(Resource::RLIMIT_MEMLOCK)?;
@@ -113,7 +114,7 @@ fn account(accelerator: Accelerator, held: CapabilitySet) -> Result<Account, Str
     Ok(Account { id, groups })
 }
 
-/// Returns the group that gives access to the device, or none when every user has access. Fails when no usable group
+/// Returns the group that gives access to the device, or `None` when every user has access. Fails when no usable group
 /// has access.
 fn kvm_group(mode: u32, group: u32) -> Result<Option<u32>, String> {
     match (mode & 0o006 == 0o006, mode & 0o060 == 0o060) {

@@ -83,7 +83,7 @@ impl Schedule {
         self.resume.get_or_insert(now + PAUSE);
     }
 
-    /// Returns the next step that is due. Call it until it returns none.
+    /// Returns the next step that is due. Call it until it returns `None`.
     pub(super) fn due(&mut self, now: Instant) -> Option<Step> {
         if self.resume.is_some_and(|resume| now >= resume) {
             self.resume = None;
@@ -148,8 +148,8 @@ impl Schedule {
             Some(ShutdownCause::GuestShutdown | ShutdownCause::GuestReset)
         );
         match &self.stop {
-            // A kill request that arrives after that does not change the reason: the guest was already being forced
-            // off.
+            // The deadline has passed, and the hypervisor was told to quit. A later kill request does not change the
+            // reason: the guest was already being forced off.
             Some(stop) if stop.quit.is_some() && !by_guest => {
                 let given = stop.deadline.saturating_duration_since(stop.requested);
                 return ExitReason::Forced {

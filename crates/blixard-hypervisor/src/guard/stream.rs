@@ -1,7 +1,8 @@
 //! Carries the memory of a suspended guest between its file and a socket of the hypervisor.
 //!
-//! QEMU 11 refuses the descriptor of a plain file, and QEMU before 8.2 has no other address for one. Every version takes
-//! a socket. The guard also sees the real error of a write.
+//! QEMU 11 refuses to migrate through the descriptor of a plain file, and QEMU before 8.2 has no other way to address a
+//! file. Every version takes a socket. As the guard writes the file itself, it also sees the real error of a failed
+//! write.
 
 use std::fs::File;
 use std::io::{self, BufReader};

@@ -62,7 +62,7 @@ struct Supervisor<'a> {
     claim: &'a Claim,
     record: GuardRecord,
     child: Child,
-    /// Ends before the end of the run is recorded.
+    /// The TPM emulator. It is ended before the guard records the end of the run.
     tpm: Option<crate::tpm::Tpm>,
     hypervisor: ProcessHandle,
     monitor: Monitor,
@@ -419,12 +419,13 @@ impl<'a> Supervisor<'a> {
                 Event::Suspended => self.monitor.wake_up(),
                 Event::Panicked => self.health.panicked(),
                 Event::Settled(result) => self.record_settling(result),
-                // The old file of a hypervisor that has ended is complete.
+                // The hypervisor has ended, so the copy is not committed: the old file still has all writes.
                 Event::MirrorPending if self.has_ended => {}
                 Event::MirrorPending => self.monitor.end_mirror(self.mirror.commit(self.folder)),
                 Event::MirrorEnded { has_failed } => {
                     if self.mirror.ended(has_failed) {
-                        // The next start would lack all further writes.
+                        // The copy is the disk now, but QEMU still writes to the old file. The next start would lack
+                        // all further writes.
                         let _ = self.hypervisor.kill();
                     }
                 }
@@ -479,7 +480,8 @@ impl<'a> Supervisor<'a> {
         match stderr.read(&mut buffer) {
             Ok(count) if count > 0 => {
                 if self.error_output.len() < STDERR_BYTES_MAX {
-                    // The warnings of a hypervisor that runs on are in no exit reason. A full disk loses them.
+                    // The first messages also go to the guard's own standard error, because no exit reason shows the
+                    // warnings of a hypervisor that keeps running. On a full disk they are lost.
                     let _ = io::stderr().write_all(&buffer[..count]);
                 }
                 self.error_output.extend_from_slice(&buffer[..count]);

@@ -10,9 +10,10 @@ use crate::qmp::{AGENT_MARK, Request};
 
 #[derive(Default)]
 pub(super) struct Thaw {
-    /// Time stamp of the mark at the last check.
+    /// Modification time of `FROZEN_FILE` at the last check, in seconds and nanoseconds. It identifies one freeze.
     marked_at: Option<(i64, i64)>,
-    /// Connection with the last command. QEMU may drop the unread input of a connection that is closed.
+    /// Connection on which the last thaw command was sent. It stays open until the next check, because QEMU may drop
+    /// the unread input of a closed connection.
     connection: Option<UnixStream>,
 }
 

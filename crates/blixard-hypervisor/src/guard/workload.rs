@@ -1,4 +1,5 @@
-//! Asks the init of a container to stop, through the guest's agent. Its kernel for ARM does not see the power button.
+//! Asks the init of a container to stop, through the guest's agent. The ARM kernel for containers does not see the
+//! power button.
 
 use crate::folder::Folder;
 use crate::qmp::agent::GuestExec;
@@ -6,7 +7,8 @@ use crate::sessions;
 
 const STOP_SCRIPT: &str = "/usr/libexec/stop";
 
-/// Sends the request if the guest is a container. The guard's main loop must not wait for a guest, and repeats the call.
+/// Sends the request if the guest is a container. A new thread does so, because the guard's main loop must not wait for
+/// a guest. Errors are ignored, because the main loop repeats the call with each press of the power button.
 pub(super) fn request_stop(folder: &Folder) {
     let folder = folder.clone();
     let _ = std::thread::Builder::new()

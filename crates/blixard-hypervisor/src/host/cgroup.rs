@@ -136,7 +136,7 @@ pub(crate) fn limit_memory(
         .into_iter()
         .map(|bytes| ((bytes >> 16) * 24).min(2 * L2_CACHE_BYTES))
         .sum();
-    // The overhead includes the tables of small disks.
+    // `OVERHEAD_MIB` already covers the first 32 MiB of these tables.
     let mib = guest_mib
         + OVERHEAD_MIB
         + guest_mib / PAGE_TABLES_PART
@@ -270,7 +270,7 @@ fn is_main_process() -> bool {
     std::env::var("SYSTEMD_EXEC_PID").is_ok_and(|pid| pid.parse() == Ok(std::process::id()))
 }
 
-/// Returns the step that gives VMs limits, on a host where they have none.
+/// Returns advice for the admin on how to enable limits for VMs, on a host where they have none.
 pub(super) fn advice() -> &'static str {
     let has_controllers = own_group().is_ok_and(|(mount, _)| check_controllers(&mount).is_ok());
     let is_delegated = delegated_parent().is_ok_and(|parent| check_controllers(&parent).is_ok());

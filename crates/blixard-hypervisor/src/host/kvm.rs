@@ -30,7 +30,8 @@ use processor::STAGES;
 pub(crate) const PROBE_ARGUMENT: &str = "--probe-kvm";
 /// Device file of KVM.
 const DEVICE: &str = "/dev/kvm";
-/// CPU time of one test guest. A real processor needs some 20 ms. Wall time would condemn a host that is only busy.
+/// CPU time limit of one test guest. A real processor needs some 20 ms. A limit on wall time would also fail a host
+/// that is only busy.
 const CPU_TIME_MAX: Duration = Duration::from_secs(2);
 /// Signal that ends a guest at that limit.
 const TOO_SLOW: Signal = Signal::SIGVTALRM;
@@ -47,7 +48,7 @@ const EXITS_MAX: usize = 64;
 const OUTPUT_PORT: u16 = 0xe9;
 /// Port to which a guest writes when it has finished.
 const DONE_PORT: u16 = 0xea;
-/// The same two for a processor without ports.
+/// MMIO addresses that replace these two ports on ARM, which has no I/O ports.
 const OUTPUT_ADDRESS: u64 = 0x1000_0000;
 const DONE_ADDRESS: u64 = OUTPUT_ADDRESS + 1;
 
@@ -118,7 +119,7 @@ fn probe_stage(command: &[OsString]) -> io::Result<Result<(), String>> {
     ))
 }
 
-/// Returns the next step on a host where KVM does not work.
+/// Returns advice for the admin of a host where KVM does not work.
 pub(crate) fn advice() -> &'static str {
     if !std::path::Path::new(DEVICE).exists() {
         processor::ADVICE

@@ -87,7 +87,7 @@ pub fn probe_limits() -> Result<(), String> {
     cgroup::delegated_parent().and_then(|parent| cgroup::enable_controllers(&parent))
 }
 
-/// Returns the step that gives VMs limits, for a host on which [`probe_limits`] fails.
+/// Returns advice for the admin on how to enable limits for VMs, for a host on which [`probe_limits`] fails.
 pub fn limits_advice() -> &'static str {
     cgroup::advice()
 }
@@ -129,7 +129,7 @@ pub fn stop_guests_with_host(root: &Path) {
         return;
     }
 
-    // Whatever fails here, the service manager's own signals follow.
+    // Errors are ignored, because the service manager sends its own signals later.
     for guard in &guards {
         let _ = guard.terminate();
     }
@@ -141,7 +141,7 @@ pub fn stop_guests_with_host(root: &Path) {
 
 fn memory_mib(meminfo: &str) -> Option<u64> {
     let total_kib = kib_of(meminfo, "MemTotal:")?;
-    // Guests use ordinary pages only, so huge pages are subtracted.
+    // Reserved huge pages cannot serve as ordinary memory, so they are subtracted.
     let huge_kib = kib_of(meminfo, "Hugetlb:").unwrap_or(0);
     Some(total_kib.saturating_sub(huge_kib) / 1024)
 }

@@ -9,7 +9,7 @@ const SPAN: Duration = Duration::from_millis(50);
 /// Number of readings at each end. The one with the smallest delay counts.
 const READINGS: usize = 16;
 
-/// Returns the counter's frequency in kHz; none when the counter does not run like a clock.
+/// Returns the counter's frequency in kHz; `None` when the counter does not run like a clock.
 pub(super) fn measure_khz() -> Option<u64> {
     let (counter_a, time_a) = read_both();
     std::thread::sleep(SPAN);

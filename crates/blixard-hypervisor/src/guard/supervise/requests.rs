@@ -75,6 +75,8 @@ impl Supervisor<'_> {
         });
     }
 
+    /// Handles SIGTERM or SIGINT, which mean that the host shuts down. Suspends the guest if the plan asks for that and
+    /// it is possible, and otherwise shuts the guest down.
     pub(super) fn end_with_host(&mut self) {
         self.is_host_ending = true;
         let parts = Parts {
