@@ -53,7 +53,8 @@ fn segment_path(dir: &Path, start: u64) -> PathBuf {
 
 fn segments(dir: &Path) -> io::Result<Vec<Segment>> {
     let mut found: Vec<Segment> = vec![];
-    // All names are read before the first length. So every file but the newest has its final length.
+    // All names are listed before any length is read. The writer starts a file only when the previous one is full, so
+    // every listed file but the newest has its final length.
     for entry in fs::read_dir(dir)?.collect::<io::Result<Vec<_>>>()? {
         let name = entry.file_name();
         let digits = name
@@ -74,8 +75,8 @@ fn segments(dir: &Path) -> io::Result<Vec<Segment>> {
         }
     }
     found.sort_by_key(|segment| segment.start);
-    // After a power loss, a full file may lack its end. Its other bytes then count as the last ones before the next
-    // file, because no reader would get past a gap.
+    // After a power loss, an older file may lack its end, and no reader would get past that gap in the positions. So
+    // the start of each older file is shifted until the file ends where the next one begins.
     let mut next: Option<u64> = None;
     for segment in found.iter_mut().rev() {
         segment.start = next.map_or(segment.start, |next| next.saturating_sub(segment.bytes));

@@ -1,4 +1,4 @@
-//! Descriptions of a guest that moves to another host or into a file, and the marks in its folder.
+//! Descriptions of a guest that moves to another host or into a file, and the marker files that show such a move.
 
 use std::fs;
 use std::io;
@@ -31,7 +31,7 @@ pub struct Departure {
     pub pass: u64,
     /// Rate at which the guest changes its memory.
     pub dirty_bytes_per_s: u64,
-    /// Share of its time for which the guest is being stopped, in percent.
+    /// Share of the time for which QEMU stops the guest's CPUs so that the migration converges, in percent.
     pub throttle_percent: u64,
 }
 
@@ -39,9 +39,10 @@ pub struct Departure {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct GuestDescription {
-    /// Its run.
+    /// Number of the guest's run.
     pub run: u64,
-    /// True if it has a card of the router, whose features differ from those of the user-mode network.
+    /// True if the guest has a card on a TAP device of the router. Such a card has other features than a card on QEMU's
+    /// user-mode network.
     pub has_tap: bool,
     pub(crate) restarts: u32,
     pub(crate) since_ms: Option<u64>,
@@ -134,7 +135,8 @@ impl SavedGuest {
 
     /// Returns the saved guest that a launch has to continue. A launch that boots deletes any other saved guest.
     ///
-    /// A guest that was saved with its host belongs to the same start of its run. It gets one attempt.
+    /// A guest that was saved at the shutdown of its host continues only in a launch with the same epoch, run and
+    /// number of restarts. It gets one attempt: after a failed resume, the next launch boots.
     pub(crate) fn for_launch(
         folder: &Folder,
         launch: &Launch,
@@ -172,7 +174,7 @@ impl SavedGuest {
     }
 }
 
-/// Returns true if a folder has the guest that a launch receives.
+/// Returns true if the guest in a folder has come by the migration that `launch.arrival` names.
 pub(crate) fn has_arrived(folder: &Folder, launch: &Launch) -> bool {
     launch.arrival.is_some()
         && fs::read_to_string(folder.path().join(ARRIVAL_FILE)).ok() == launch.arrival
@@ -196,7 +198,8 @@ pub(crate) fn unfinished(root: &Path) -> io::Result<Vec<String>> {
         .collect())
 }
 
-/// Deletes what an arrival has added to the folder of a replica. Its guard has ended.
+/// Deletes the files that an incoming migration has added to the folder of a replica, or the whole folder if it has no
+/// disk. The guard of the incoming guest must have ended.
 pub(crate) fn clear_arrival(folder: &Folder, files: &crate::pools::PoolFiles) -> io::Result<()> {
     if !crate::pools::has_entry(&folder.path().join(crate::folder::DISK_FILE))? {
         return files.release(folder.path());

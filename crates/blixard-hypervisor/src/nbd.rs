@@ -43,10 +43,11 @@ const REPLY_BYTES_MAX: usize = 8 << 20;
 const REPLY_PARTS_MAX: usize = 16;
 /// Time limit of one read or write on the socket of a writable export. A flush of a large disk is the slowest request.
 const WRITABLE_TIMEOUT: Duration = Duration::from_secs(300);
-/// The same for other exports. Beside another point, QEMU 10.0 can stop serving one until it is removed.
+/// The same limit for read-only exports. While two points of a guest overlap, QEMU 10.0 can stop serving an export
+/// until the export is removed.
 const READ_ONLY_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// Property of the ranges of an export that the server can report.
+/// NBD metadata context: a value that the server reports for each range of an export.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Context {
     /// Position of the first image of the chain that has the range, from 1 on. It is 0 if none has it.
@@ -95,6 +96,7 @@ impl<S: Read + Write> Export<S> {
         if (&export.take()?, &export.take()?) != (SERVER_MAGIC, OPTION_MAGIC) {
             return Err(invalid("greeting"));
         }
+        // Skips the server's handshake flags.
         export.take::<2>()?;
         export
             .stream
@@ -126,7 +128,8 @@ impl<S: Read + Write> Export<S> {
                 .push(*found.ok_or_else(|| invalid("list of contexts"))?.0);
         }
 
-        // The information of kind 0 begins with the size.
+        // The two zero bytes ask for no optional information. The server always sends `NBD_INFO_EXPORT`: the type 0 in
+        // two bytes, and then the size.
         let information = export.option(OPTION_GO, &[counted(name), vec![0, 0]].concat())?;
         let size = information
             .iter()

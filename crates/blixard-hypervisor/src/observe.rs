@@ -14,9 +14,9 @@ pub(crate) struct Observation {
     pub(crate) guard: Option<GuardRecord>,
 }
 
-/// Observes a vm; returns none when it does not exist. `is_locked` means that the caller holds the vm's lock, so that no
-/// other thread acts on it. Then an end without an exit record is recorded here, and a launch without a guard counts as
-/// interrupted instead of in progress.
+/// Observes a vm; returns `None` when it does not exist. `is_locked` means that the caller holds the vm's lock, so that
+/// no other thread acts on it. Then an end without an exit record is recorded here, and a launch without a guard counts
+/// as interrupted instead of in progress.
 pub(crate) fn observe(folder: &Folder, id: &str, is_locked: bool) -> Option<Observation> {
     if !folder.exists() {
         return None;
@@ -32,8 +32,8 @@ pub(crate) fn observe(folder: &Folder, id: &str, is_locked: bool) -> Option<Obse
                 result,
             )
         }
-        // The disk is created after the first record, so this record was lost. The disk may still be intact, and a vm
-        // without a record would be removed.
+        // `spec.json` is written before the disk is created, so that file was lost. The disk may still be intact. The
+        // vm counts as damaged, because a vm without a record would be removed.
         Ok(None) if folder.has_disk() => (
             String::new(),
             0,

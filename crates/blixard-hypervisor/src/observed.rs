@@ -100,11 +100,11 @@ impl fmt::Display for Accelerator {
 /// Confinement of a hypervisor process, as the kernel reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Confinement {
-    /// Privileges of the process; none for the fake driver, which has no process.
+    /// Privileges of the process; `None` for the fake driver, which has no process.
     pub privileges: Option<Privileges>,
     /// Reason why the hypervisor shares the node's user, if it does.
     pub shared_user: Option<String>,
-    /// Resource limits of the process; none if it is not limited.
+    /// Resource limits of the process; `None` if it is not limited.
     pub limits: Option<Limits>,
     /// Reason why there are no limits, if there are none.
     pub unlimited: Option<String>,

@@ -19,7 +19,8 @@ use sha2::{Digest, Sha256};
 
 use crate::identity::boot_id;
 
-/// Folder of root, in which no other user can take the name. The service keeps it between its runs.
+/// Folder of the permits if the node runs as root. Unlike in `/dev/shm`, no other user can create this name first. The
+/// systemd service keeps the folder across its restarts.
 const ROOT_FOLDER: &str = "/run/blixard";
 
 /// Request to run a guest under the lease of its node.
@@ -28,7 +29,8 @@ const ROOT_FOLDER: &str = "/run/blixard";
 pub struct LeaseTerms {
     /// File from which the guard reads the lease.
     pub file: PermitFile,
-    /// Number of the protection. A request with a lower one is outdated.
+    /// Number of the VM's protection: the cluster's record that this guest must run under the lease. A guard treats a
+    /// request with a lower number as outdated.
     pub number: u64,
 }
 
@@ -37,7 +39,7 @@ pub struct LeaseTerms {
 #[serde(transparent)]
 pub struct PermitFile(PathBuf);
 
-/// Returns the milliseconds since the host has booted, with those in which it was suspended.
+/// Returns the milliseconds since the host has booted, including the time for which the host was suspended.
 pub fn boot_time_ms() -> u64 {
     let time = clock_gettime(ClockId::CLOCK_BOOTTIME).expect("Linux has this clock since 2.6.39");
     u64::try_from(Duration::from(time).as_millis()).unwrap_or(u64::MAX)
@@ -98,7 +100,7 @@ impl PermitFile {
         serde_json::from_slice(&self.check_folder().and_then(|()| fs::read(&self.0)).ok()?).ok()
     }
 
-    /// Replaces the permit at one instant.
+    /// Replaces the permit atomically.
     pub fn write(&self, permit: &Permit) -> io::Result<()> {
         self.0.parent().map_or(Ok(()), |folder| {
             DirBuilder::new().recursive(true).mode(0o700).create(folder)

@@ -8,24 +8,29 @@ pub use blixard_disks::{CHUNK_BYTES, FirmwareFile, FirmwareFiles, Piece};
 
 use crate::spec::BaseDisk;
 
-/// Asks the hypervisor to record what the guest writes after a point, and to use such a record. The maps have the keys of
-/// [`Piece::Disk::volume`].
+/// Asks the hypervisor to record what the guest writes after a point, so that the next point can be incremental. In
+/// QEMU, such a record is a dirty bitmap. The key of each map is a [`Piece::Disk::volume`]: the serial number of a
+/// volume, or `None` for the VM's own disk.
 ///
 /// A record is lost when the hypervisor is killed or the disk is replaced. The next point then has all chunks.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Tracking {
-    /// Receiver of a series of points, without a `-`. Each has at most two records of a disk: those of `mark` and `since`.
+    /// Name of the receiver of a series of points; it must not contain `-`. Each receiver has at most two records for a
+    /// disk: those of `mark` and `since`.
     pub receiver: String,
-    /// Name for the instant of the new point, which no other attempt has had.
+    /// Name for the instant of the new point. It must differ from the marks of all earlier attempts.
     pub mark: String,
-    /// For each disk, the name for the instant of a point that the receiver has.
+    /// For each disk, the mark of a point that the receiver has. The new point has only the changes since then, if
+    /// their record still exists.
     pub since: BTreeMap<Option<String>, String>,
-    /// All receivers that still exist. Unless it is empty, the records of all others are removed.
+    /// All receivers that still exist. The records of other receivers are removed, unless this list is empty.
     pub receivers: Vec<String>,
-    /// True for frequent points. Their records are finer than chunks, and they do not freeze the guest.
+    /// True for the frequent points of a replica. Their records are finer than chunks, and these points do not freeze
+    /// the guest's file systems.
     pub is_replica: bool,
-    /// For each disk, chunks that a point without a record also has where they are unchanged from the image.
+    /// For each disk, chunks that a point includes even if they are unchanged from the image. An incremental point
+    /// ignores them.
     pub extra_chunks: BTreeMap<Option<String>, BTreeSet<u64>>,
 }
 

@@ -44,7 +44,7 @@ pub(crate) fn spawn_guard(
         guard.pre_exec(move || {
             nix::unistd::setsid()?;
             if let Some(set) = &affinity {
-                // An admin may have confined the node to other cores, which then are the better choice.
+                // The call fails if an admin has confined the node to other cores. The guard then keeps those.
                 let _ = rustix::thread::sched_setaffinity(None, set);
             }
             Ok(())

@@ -59,7 +59,8 @@ impl HostDevices {
             .fold(0, u64::saturating_add)
     }
 
-    /// Only Intel's IOMMU can be narrower than its CPU. Bits 16 to 21 of its capabilities have its width less one.
+    /// Returns the address width of a device's IOMMU, if that is Intel's. Only Intel's IOMMU can have fewer address
+    /// bits than the CPU. Bits 16 to 21 of its capability register hold the width minus 1.
     fn iommu_bits(&self, address: &PciAddress) -> Option<u32> {
         let text = attribute(&self.pci_path(address), "iommu/intel-iommu/cap")?;
         Some((number(&text)? >> 16 & 0x3f) as u32 + 1)

@@ -53,7 +53,8 @@ impl HostDevices {
         files
     }
 
-    /// Returns the name of a process that has one of some files open. The service sees the files of only some processes.
+    /// Returns the name of a process that has one of `files` open. A node that runs as the systemd service cannot see
+    /// the open files of every process, so it may miss a user.
     fn user_of(&self, files: &[PathBuf]) -> Option<String> {
         if files.is_empty() {
             return None;
@@ -71,7 +72,7 @@ impl HostDevices {
         None
     }
 
-    /// Returns the members of a class that are behind a device.
+    /// Returns the names in a sysfs class, such as `class/block`, whose devices are below `device` in the device tree.
     fn behind(&self, device: &Path, class: &str) -> Vec<String> {
         let folder = self.sys(class);
         let mut names = names_in(&folder);
@@ -126,7 +127,7 @@ pub(super) fn shared_name(disk: &str) -> String {
     disk.to_owned()
 }
 
-/// Returns true if a card has an address that it has not merely given itself.
+/// Returns true if a card has an IP address that is not link-local.
 fn has_address(card: &str) -> io::Result<bool> {
     for interface in nix::ifaddrs::getifaddrs()? {
         // An address may have a label such as `eth0:1`.

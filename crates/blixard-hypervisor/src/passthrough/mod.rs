@@ -42,8 +42,9 @@ impl HostDevices {
         all
     }
 
-    /// Checks that a device may get a name, beside others of this host. Returns the group of a PCI device. A USB device
-    /// need not be plugged in.
+    /// Checks that a device of this host can be registered under a name. `others` are the host's devices that have a
+    /// name already. Returns the IOMMU group of a PCI device, and an empty group for a USB device, which need not be
+    /// plugged in.
     pub fn check_new(
         &self,
         definition: &DeviceDefinition,
@@ -70,7 +71,8 @@ impl HostDevices {
         Ok(PciGroup::new())
     }
 
-    /// Returns the reason why no guest could get a named device. It disturbs no other user of the device.
+    /// Returns the reason why no guest could get a named device. The check does not disturb a guest or program that
+    /// uses the device.
     pub fn problem_of(&self, device: &Device) -> Option<String> {
         let checked = if device.is_pci() {
             self.same_group(&device.group)

@@ -53,7 +53,8 @@ impl HostDevices {
         ids_in(&self.pci_path(address))
     }
 
-    /// Describes a device in a domain of five digits, which Intel's Volume Management Device makes for its drives.
+    /// Describes a device whose PCI domain has five digits, as unusable. Intel's Volume Management Device (VMD) creates
+    /// such domains for its drives. Returns `None` for a bridge.
     fn behind_vmd(&self, name: &str) -> Option<FoundDevice> {
         let path = self.sys("bus/pci/devices").join(name);
         if attribute(&path, "class")?.starts_with(BRIDGE) {
@@ -85,7 +86,7 @@ impl HostDevices {
         ))
     }
 
-    /// Returns the group of a device, unless the host cannot do without a part of it.
+    /// Returns the IOMMU group of a device. Fails if the group has a member that the host needs.
     pub(super) fn group_of(&self, address: &PciAddress) -> io::Result<IommuGroup> {
         let path = self.pci_path(address);
         if !path.exists() {
@@ -120,7 +121,8 @@ impl HostDevices {
         Ok(IommuGroup { number, functions })
     }
 
-    /// Returns a group that was named earlier, if it still has the same devices.
+    /// Returns the present IOMMU group of a named device. Fails if its members differ from `named`, which was recorded
+    /// when the device got its name.
     pub(super) fn same_group(&self, named: &PciGroup) -> io::Result<IommuGroup> {
         let first = named
             .keys()

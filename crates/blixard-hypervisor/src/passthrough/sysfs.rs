@@ -34,7 +34,7 @@ pub struct FoundDevice {
 }
 
 impl FoundDevice {
-    /// Returns true if a guest with a named device gets this one.
+    /// Returns true if a guest that gets the device `named` thereby gets this device.
     pub fn is_part_of(&self, named: &Device) -> bool {
         match (&self.pci, &self.port) {
             (Some(address), _) => named.group.contains_key(address),
@@ -87,7 +87,8 @@ pub(super) fn names_in(folder: &Path) -> Vec<String> {
     names
 }
 
-/// Reads an attribute of a device, unless it is empty. The device chooses some of these texts itself.
+/// Reads an attribute of a device; `None` if it is missing or empty. Control characters are replaced, because some of
+/// these texts come from the device itself.
 pub(super) fn attribute(device: &Path, name: &str) -> Option<String> {
     let content = fs::read(device.join(name)).ok()?;
     let text = String::from_utf8_lossy(&content).replace(char::is_control, " ");

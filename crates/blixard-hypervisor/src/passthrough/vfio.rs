@@ -1,7 +1,7 @@
 //! Takes an IOMMU group from the drivers of the host, and gives it back.
 //!
-//! A file in `vfio/` of the root folder records each function before it is taken. So a later process gives it back, and
-//! leaves those alone that an admin has given to VFIO.
+//! A file in `vfio/` of the root folder records each PCI function before it is taken. So a later process of the node
+//! can give the function back. A function that an admin has bound to VFIO has no such file, and is left alone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -28,7 +28,7 @@ pub(crate) struct Vfio {
 /// Time in which a driver has to let go of a device. NVIDIA's driver waits for as long as any process has its card open.
 const REBIND_TIME_MAX: Duration = Duration::from_secs(30);
 
-/// Gives a function to a driver. Without a name, the kernel chooses one.
+/// Binds a PCI function to a driver. If `driver` is empty, the kernel chooses the host's usual driver.
 fn rebind(host: &HostDevices, address: &PciAddress, driver: &str) -> io::Result<()> {
     let path = host.pci_path(address);
     write(&path.join("driver_override"), &format!("{driver}\n"))?;
@@ -130,7 +130,7 @@ impl Vfio {
         }
     }
 
-    /// Gives all recorded functions back, except these and those that a guest has.
+    /// Gives all recorded functions back to the host's drivers, except those in `kept` and those that a guest has open.
     pub(crate) fn give_back(&mut self, kept: &BTreeSet<PciAddress>) -> io::Result<()> {
         for name in names_in(&self.records) {
             let Ok(address) = name.parse::<PciAddress>() else {

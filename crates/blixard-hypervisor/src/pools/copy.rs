@@ -74,11 +74,13 @@ impl PoolFiles {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
         let spare = spare_of(path);
         let moved = self.prepare(&spare, &name, pool).and_then(|real| {
-            // One call flushes all files. It reports the errors since its folder was opened.
+            // One `syncfs` flushes all files. It reports only the write errors since its descriptor was opened, so the
+            // folder is opened before the copy.
             let parent = File::open(parent_of(&real))?;
             copy_tree(path, &real, progress)?;
             rustix::fs::syncfs(&parent)?;
 
+            // This is the caller's last chance to cancel the move, by returning an error.
             progress(1, 1)?;
             rustix::fs::renameat_with(CWD, &spare, CWD, path, RenameFlags::EXCHANGE).map_err(
                 |error| {
@@ -101,6 +103,7 @@ impl PoolFiles {
     }
 }
 
+/// Returns the path that has the new copy during a move, and the old copy after the exchange.
 fn spare_of(path: &Path) -> std::path::PathBuf {
     path.with_extension("moved")
 }

@@ -32,7 +32,8 @@ pub fn pools_at(path: &Path) -> io::Result<BTreeMap<PoolId, PathBuf>> {
     Ok(found)
 }
 
-/// Returns the links below a root folder that lead into a pool, wherever that was mounted. It touches no pool.
+/// Returns the links below a root folder that lead into a pool, at whatever path the pool was mounted. It follows no
+/// link, so a pool that hangs cannot block it.
 pub fn links_into(root: &Path, pool: PoolId) -> io::Result<Vec<PathBuf>> {
     let mut links = Vec::new();
     let mut folders = vec![(root.to_owned(), 0)];

@@ -8,9 +8,10 @@
 //! ROOT/released/ID-RANDOM ->  the same, until the pool has deleted it
 //! ```
 //!
-//! A link exists before its file, and until the file is deleted. So no file is ever deleted because no link was found.
-//! Only [`create_pool`] creates `blixard-POOL`, so nothing is written into the mount point of a pool that is not mounted.
-//! A call that follows a link may hang with its pool. [`has_entry`], [`pool_of`] and [`PoolFiles::release`] follow none.
+//! A link is created before its file, and stays until the file is deleted. So no cleanup has to search a pool for files
+//! without a link, and delete them. Only [`create_pool`] creates `blixard-POOL`, so nothing is written into the mount
+//! point of a pool that is not mounted. A call that follows a link may hang if the pool's file system hangs.
+//! [`has_entry`], [`pool_of`] and [`PoolFiles::release`] follow no link.
 
 pub(crate) mod copy;
 mod links;
@@ -32,7 +33,7 @@ pub use mounts::{
     space_of, test_pool,
 };
 
-/// Receiver of the bytes that are copied, and of all bytes. An error ends the copy.
+/// Callback that gets the number of bytes copied so far, and the total. An error from it ends the copy.
 pub type MoveProgress<'a> = &'a mut dyn FnMut(u64, u64) -> io::Result<()>;
 
 /// Folder in the root folder with the links whose files are to be deleted.
@@ -55,7 +56,8 @@ pub fn has_entry(path: &Path) -> io::Result<bool> {
     Ok(unless_missing(fs::symlink_metadata(path))?.is_some())
 }
 
-/// Returns the folder of the pool into which a path links. A link that a user has made leads into none.
+/// Returns the folder of the pool into which a path links. Returns `None` for a path that is no link, and for a link to
+/// another place, such as one that a user has made.
 pub fn pool_of(path: &Path) -> Option<PathBuf> {
     let target = fs::read_link(path).ok()?;
     let pool = target.parent()?.parent()?;
@@ -72,7 +74,8 @@ pub fn exists(path: &Path) -> io::Result<bool> {
     let Some(pool) = pool_of(path) else {
         return fs::exists(path);
     };
-    // Both questions go to one open folder, so that no mount between them makes the file seem lost.
+    // The file is looked up through the open folder of the pool. With two lookups by path, a mount or unmount between
+    // them could make the file seem lost.
     let folder = File::open(&pool).map_err(|error| unavailable(&pool, &error))?;
     let target = fs::read_link(path)?;
     let inside = target.strip_prefix(&pool).map_err(io::Error::other)?;
@@ -80,7 +83,8 @@ pub fn exists(path: &Path) -> io::Result<bool> {
     Ok(unless_missing(found.map_err(io::Error::from))?.is_some())
 }
 
-/// The error is never of the kind `NotFound`, which callers take for a file that does not exist.
+/// Returns the error for a pool whose folder cannot be opened. Its kind is never `NotFound`, which callers take for a
+/// file that does not exist.
 fn unavailable(pool: &Path, error: &io::Error) -> io::Error {
     let path = pool.display();
     io::Error::other(match error.kind() {
@@ -125,8 +129,9 @@ impl PoolFiles {
         builder.recursive(true).mode(0o700).create(&self.released)
     }
 
-    /// Deletes what is at a path, and returns where the caller creates its new file or folder. In a pool, that has
-    /// the given name, and the path links to it.
+    /// Releases what is at `path`, and returns the path at which the caller creates the new file or folder. For the
+    /// root folder, that is `path` itself. For a pool, it is `name` in a new folder of the pool, and `path` becomes a
+    /// link to it.
     pub(crate) fn prepare(
         &self,
         path: &Path,
@@ -141,7 +146,7 @@ impl PoolFiles {
         };
         let opened = File::open(pool).map_err(|error| unavailable(pool, &error))?;
 
-        // A release must work on a full disk too.
+        // The folder for released links is created now, so that a later release works on a full disk too.
         self.create_released_folder()?;
         let owner = parent_of(path)
             .file_name()
@@ -154,7 +159,7 @@ impl PoolFiles {
         Ok(entry.join(name))
     }
 
-    /// Creates a file or folder at a path that has none. `make` must create it completely or not at all.
+    /// Creates a file or folder at a path that does not exist yet. `make` must create it completely or not at all.
     pub fn create(
         &self,
         path: &Path,
@@ -179,7 +184,8 @@ impl PoolFiles {
         sync_folder(parent_of(path))
     }
 
-    /// Deletes the file or folder at a path, if there is one. What it has in pools waits for [`Self::free_released`].
+    /// Deletes the file or folder at a path, if there is one. Links into pools are only moved to `released/`;
+    /// [`Self::free_released`] deletes their files later.
     pub fn release(&self, path: &Path) -> io::Result<()> {
         let Some(facts) = unless_missing(fs::symlink_metadata(path))? else {
             return Ok(());

@@ -35,7 +35,8 @@ pub fn space_of(folder: &Path) -> io::Result<FileSystemSpace> {
     })
 }
 
-/// Returns true if a folder is on the file system of `/`. So is the mount point of a disk or dataset that is not mounted.
+/// Returns true if a folder is on the file system of `/`. That is also the case for the mount point of a disk or
+/// dataset that is not mounted.
 pub fn is_on_root_file_system(folder: &Path) -> io::Result<bool> {
     use std::os::unix::fs::MetadataExt;
     Ok(folder.metadata()?.dev() == Path::new("/").metadata()?.dev())
@@ -89,7 +90,7 @@ pub fn check_new_pool(folder: &Path, root: &Path) -> io::Result<()> {
         .map_err(|error| cannot_create(path, &error.into()))
 }
 
-/// Creates the folder of a new pool, and the folder above it. The one above that must exist.
+/// Creates the folder of a new pool, and its parent if that is missing. The parent's parent must exist.
 pub fn create_pool(folder: &Path, root: &Path) -> io::Result<()> {
     check_new_pool(folder, root)?;
     for new in [parent_of(folder), folder] {

@@ -45,9 +45,10 @@ pub(super) struct Backends<'a> {
     /// True when QEMU has an option to wait for the server of a disk at its start.
     pub(super) has_open_timeout: bool,
     pub(super) uses_io_uring: bool,
-    /// True when disks may have an I/O thread. The guest does not see the thread, so each host of a run decides.
+    /// True when disks may have an I/O thread. The guest does not see the thread, so the choice may differ between the
+    /// hosts of a migration.
     pub(super) allows_io_thread: bool,
-    /// True when the kernel can move the packets of cards. The guest does not see that either.
+    /// True when the host has vhost-net. The guest does not see that either.
     pub(super) has_vhost: bool,
     /// Those properties of this QEMU's virtio cards that depend on the host's kernel.
     pub(super) kernel_dependent: &'a [String],
@@ -62,6 +63,7 @@ pub(super) struct CommandLine {
     pub(super) settling: Option<Settling>,
     /// For each CD drive, the position of its image among the files.
     pub(super) cd_files: Vec<Option<u32>>,
+    /// Descriptor numbers at which QEMU expects vhost-net, one for each card that uses it.
     pub(super) vhost_descriptors: Vec<i32>,
 }
 
@@ -185,16 +187,18 @@ impl Builder<'_> {
                 },
             );
         }
-        // These two types have tables of 64 bits, which Windows does not find with a BIOS. It would lose its UUID.
+        // These two machine types default to the SMBIOS entry point of 64 bits, which Windows does not find with a
+        // BIOS. Windows would then not see the VM's UUID.
         if !machine.has_uefi
             && ["pc-q35-8.1", "pc-q35-8.2"].contains(&machine.machine_type.as_str())
         {
             self.option("machine", "smbios-entry-point-type=32");
         }
         if machine.has_secure_boot {
-            // Only the firmware's code in SMM can then write the variables.
+            // With this property, only the firmware's code in SMM can write the variables.
             self.option("global", "driver=cfi.pflash01,property=secure,value=on");
-            // Some builds of OVMF with SMM hang without a word if the machine can sleep, such as Debian's of 2 MiB.
+            // Some builds of OVMF with SMM, such as Debian's of 2 MiB, hang without any output if the machine supports
+            // S3 sleep.
             self.option("global", "ICH9-LPC.disable_s3=1");
         }
         if machine.has_huge_pages {
@@ -328,7 +332,8 @@ impl Builder<'_> {
             Device::Balloon => self.virtio("balloon", ",free-page-reporting=on"),
             Device::Watchdog => {
                 self.option("device", "i6300esb");
-                // A reset would look like a regular reboot, which no user learns of.
+                // The default action, a reset, would look like a regular reboot, and no user would learn of the
+                // failure.
                 self.option("watchdog-action", "pause");
             }
             Device::UsbController => {
@@ -424,6 +429,7 @@ impl Builder<'_> {
         self.option("chardev", format!("socket,id=monitor2,fd={fd}"));
         self.option("qmp", "chardev:monitor2");
 
+        // The guard lets such a guest execute later: once a permit covers it, or once its memory is loaded.
         let is_paused =
             self.backends.launch.lease.is_some() || self.backends.origin != Origin::Boot;
         if is_paused {

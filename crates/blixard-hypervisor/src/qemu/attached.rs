@@ -18,9 +18,9 @@ use crate::qmp::commands::{
 };
 use crate::sessions::monitor;
 
-/// Logical unit of the first disk. Those of volumes are below it.
+/// Logical unit of the first served disk. Volumes have lower logical units.
 const FIRST_LUN: u8 = 32;
-/// Descriptor set of logical unit 0. Those of CDs are below it.
+/// Number of the descriptor set (QEMU's fdset) for logical unit 0. The sets of CDs have lower numbers.
 const FIRST_SET: u32 = 4000;
 
 fn set_of(disk: &PluggedVolume) -> u32 {
@@ -102,7 +102,7 @@ fn plug(
         // QEMU connects by a path, so that it finds the server again after a restart of the node.
         let fdset_id = set_of(plugged);
         let sockets = File::open(&served.folder)?;
-        // QEMU refuses this unless an earlier call has left the set behind.
+        // An earlier call may have left the set behind. Otherwise QEMU refuses the removal, which is harmless.
         let _ = monitor.execute(&RemoveFd { fdset_id });
         let added = monitor.execute_with_fd(&AddFolderFd { fdset_id }, sockets.as_fd())?;
         let node = served_node(disk, added.fd).named(&name);
@@ -126,7 +126,8 @@ pub(super) fn detach_others(folder: &Folder, kept_serials: &[String]) -> Result<
         if kept_serials.contains(&disk.serial) {
             continue;
         }
-        // QEMU refuses to remove what an earlier call has removed. A device that stays keeps its node, which is an error.
+        // An error of `device_del` is ignored, because an earlier call may have removed the device. If the device
+        // stays, it keeps its block node in use, and `delete_node` fails.
         let mut monitor = monitor(folder)?;
         let _ = monitor.execute(&DeviceDel { id: disk.node() });
         delete_node(&mut monitor, &disk.node())?;

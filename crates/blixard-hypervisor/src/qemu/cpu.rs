@@ -17,7 +17,7 @@ pub(super) const EMULATED_ARM_CPUS: [&str; 3] = ["cortex-a72", "cortex-a57", "ma
 /// Features by which KVM presents itself to Windows as Hyper-V. All of them can move to another host.
 const HYPERV: &str = ",hv-relaxed=on,hv-vapic=on,hv-spinlocks=0x1fff,hv-vpindex=on,hv-runtime=on,hv-time=on,hv-synic=on,\
                       hv-stimer=on,hv-reset=on,hv-tlbflush=on,hv-ipi=on";
-/// Most memory for the 40 bits of address that named models have.
+/// Most memory that fits the 40 bits of physical address that named CPU models have.
 const MEMORY_MIB_OF_40_BITS: u64 = 512 << 10;
 /// Addresses that a larger guest needs beside its memory: those of devices, and on AMD the first TiB, which QEMU skips.
 const RESERVED_MIB: u64 = 2 << 20;
@@ -28,16 +28,19 @@ pub(super) fn argument(
     accelerator: Accelerator,
     aliases: &BTreeMap<String, String>,
 ) -> String {
-    // On a microvm, a plain name means the model's newest version, which no host was asked about.
+    // The versioned name is used because on a microvm, a plain name means the model's newest version. No host was asked
+    // whether it supports that version.
     let model = launch
         .cpu_model
         .as_ref()
         .map(|name| aliases.get(name).unwrap_or(name));
     let has_kvm = accelerator == Accelerator::Kvm;
-    // VMX brings the details that the model has for it, of which many hosts lack some.
+    // With `vmx`, QEMU also turns on the model's VMX sub-features. Many hosts lack some of them, so such a model is not
+    // enforced.
     let has_vmx = launch.hardware.cpu_features.get("vmx") == Some(&true);
     let mut argument = match model {
-        // A guest that silently lacked a feature of its model would get it on another host.
+        // Without `enforce`, QEMU silently omits a feature that this host lacks. The feature would then appear when the
+        // guest migrates to a host that has it.
         Some(model) if has_kvm && !has_vmx => format!("{model},enforce=on"),
         Some(model) => format!("{model},check=off"),
         None if has_kvm => HOST.to_owned(),
@@ -47,6 +50,7 @@ pub(super) fn argument(
         argument += &format!(",{name}={}", if *is_on { "on" } else { "off" });
     }
     if has_kvm && model.is_some() && launch.memory_mib > MEMORY_MIB_OF_40_BITS {
+        // This is log2 of the needed addresses in MiB, rounded up, plus the 20 bits of a MiB.
         let bits = launch.memory_mib.saturating_add(RESERVED_MIB - 1).ilog2() + 21;
         argument += &format!(",host-phys-bits=on,host-phys-bits-limit={bits}");
     }

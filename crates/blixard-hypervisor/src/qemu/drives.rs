@@ -40,7 +40,8 @@ pub(super) fn cd_device(index: usize) -> String {
     format!("cd{index}")
 }
 
-/// Returns the name of the block node of a CD. It tells the image by the name of its file.
+/// Returns the name of the block node of a CD. The name has a hash of the image's file name, so it shows which image is
+/// in the drive.
 pub(super) fn cd_node(index: usize, image: &Path) -> String {
     let hash = Sha256::digest(image.file_name().unwrap_or_default().as_encoded_bytes());
     format!("{}-{}", cd_device(index), HEXLOWER.encode(&hash[..10]))
@@ -199,7 +200,8 @@ pub(super) fn moved_node(
     overlay_node(name, writable_file(own, None, uses_io_uring), Some(backing))
 }
 
-/// Describes a disk whose servers have their sockets in the folder with this descriptor.
+/// Describes a read-only disk that QEMU reads from NBD servers. Their sockets are in the folder that QEMU has open as
+/// `folder_fd`.
 pub(super) fn served_node(disk: &ServedDisk, folder_fd: u32) -> BlockNode {
     let backing = match &disk.base {
         Some((socket, format)) => Backing::Node(Box::new(image_node_of(

@@ -51,7 +51,7 @@ pub(super) struct Features {
     pub(super) has_vnc: bool,
     /// True when it can open a file with io_uring.
     has_io_uring: bool,
-    /// True when it survives a point of a disk that has an I/O thread.
+    /// True when it can export a disk that has an I/O thread by NBD, as a point requires. Older versions abort.
     pub(super) can_export_with_io_thread: bool,
     /// True when a migration can miss writes of an emulated guest.
     pub(super) misses_emulated_writes: bool,
@@ -106,7 +106,8 @@ impl Features {
         ];
         let features = ask(path, &[], &requests, |output| read(program, output))?;
 
-        // A build without io_uring ends at this option, and so does an older QEMU on a host that forbids it.
+        // Tests io_uring by opening a file with it; QEMU's own binary serves as that file. A build without io_uring
+        // exits at this option, and so does an older QEMU on a host that forbids io_uring.
         let file = serde_json::json!({
             "driver": "file",
             "node-name": "probe",
@@ -128,8 +129,9 @@ impl Features {
         })
     }
 
-    /// Returns true if a guest can begin on the server of its image. QEMU 6.1 and 6.2 can switch to the file, but after a
-    /// reconnection they keep a timer of the server, and crash. The fix came with 7.0, as did the option for the wait.
+    /// Returns true if a guest can boot from the NBD server of its image. QEMU 6.1 and 6.2 can switch to the file, but
+    /// after a reconnection they keep a timer of the NBD client, and crash. The fix came with 7.0, as did
+    /// `open-timeout`, so that option serves as the test.
     pub(super) fn can_boot_lazily(&self) -> bool {
         self.can_reopen && self.has_open_timeout
     }

@@ -103,7 +103,7 @@ impl Missing {
 
     pub(super) fn plug(self, monitor: &mut Session) -> io::Result<()> {
         if self.memory_mib > 0 {
-            // An earlier call may have ended between the two commands.
+            // An interrupted call may have added the backend, but not its DIMM.
             let _ = monitor.execute(&ObjectDel {
                 id: self.backend.clone(),
             });

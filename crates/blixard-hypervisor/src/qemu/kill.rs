@@ -11,7 +11,8 @@ use crate::observe::observe;
 
 /// Time for a guard to record the exit after a kill request. After that the guard is killed.
 const KILL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for a guard that no longer accepts requests to write its last record. It only waits for its viewers and the disk.
+/// Time for a guard that no longer accepts requests to write its last record. Such a guard waits only for the viewers
+/// of its console and for the disk.
 const ENDING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between two attempts to take the lock of a guard without a readable record.
 const LOCK_POLL: Duration = Duration::from_millis(10);

@@ -17,7 +17,8 @@ use crate::identity::ProcessHandle;
 use crate::observe::Observation;
 use crate::observed::VmState;
 
-/// Longest use of an observation. It has the limits of a control group, whose changes cause no event.
+/// Time after which an observation is read again. An observation includes the limits of a control group, and a change
+/// of those causes no event.
 const AGE_MAX: Duration = Duration::from_secs(60);
 /// Changes of records and of the folder itself. A write to a file that stays open, such as a disk, is none of them.
 const CHANGES: WatchFlags = WatchFlags::CLOSE_WRITE
@@ -117,8 +118,8 @@ impl KnownGuests {
         folder: &Folder,
         read: impl Fn() -> Option<Observation>,
     ) -> Option<Observation> {
-        // The watch begins before the read, so no change is missed. It ends with its first event, and the next watch
-        // of the folder has another descriptor.
+        // The watch begins before the read, so no change is missed. The watch ends with its first event, and the next
+        // watch of the folder gets another watch descriptor.
         let mut guests = self.current(inotify);
         let Ok(watch) = inotify::add_watch(inotify, folder.path(), CHANGES | WatchFlags::ONESHOT)
         else {
@@ -149,7 +150,7 @@ impl KnownGuests {
         Some(observation)
     }
 
-    /// Returns a handle of the guard that an observation has; none if it has ended.
+    /// Returns a handle of the guard in an observation; `None` if that guard has ended.
     pub(super) fn guard_of(&self, observation: &Observation) -> Option<Arc<ProcessHandle>> {
         let guests = self.guests.lock();
         if let Some(known) = guests.by_vm.get(&observation.vm.vm)

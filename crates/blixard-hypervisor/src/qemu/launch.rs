@@ -32,7 +32,8 @@ const LEFTOVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a launch of an earlier process is checked.
 const ADOPT_POLL: Duration = Duration::from_millis(20);
 
-/// Returns the guest that a launch continues. Fails if it has to continue one that is not there.
+/// Returns the saved guest that a launch continues, or `None` for a boot. Fails if the launch has to resume a run whose
+/// saved guest is missing.
 fn saved_guest(
     folder: &Folder,
     launch: &Launch,
@@ -119,7 +120,8 @@ impl QemuDriver {
         Ok(false)
     }
 
-    /// Prepares a run, and starts its guard. The disks and devices are reserved until QEMU has opened them.
+    /// Prepares a run, and starts its guard. The disks and devices are reserved until QEMU has opened them. `earlier`
+    /// is the guest that the run continues, with the place of its volumes; it is `None` for a boot.
     pub(super) fn start_run(
         &self,
         folder: &Folder,

@@ -25,9 +25,12 @@ use crate::router::{self, GuestRequest};
 use crate::sessions::{MONITOR_TIMEOUT, agent, monitor};
 use crate::spec::{PortForward, Protocol};
 
-/// Attempts to find a free address for a tunnel. A port is taken only if a program listens on it at all addresses.
+/// Attempts to find a free address for a tunnel. The loopback address is random, so an attempt fails only if a program
+/// listens on that port at all addresses.
 const TUNNEL_TRIES: usize = 8;
 
+/// Returns true if the guard has the third monitor, through which it enforces a lease. Guards of earlier releases lack
+/// it.
 fn has_pause_monitor(folder: &Folder) -> io::Result<bool> {
     Ok(folder
         .plan()
@@ -144,7 +147,7 @@ impl QemuDriver {
         let folder = self.running(vm)?;
         let mut launch = recorded_launch(&folder)?;
 
-        // The router listens for the ports of its guests.
+        // For a guest on the router's network, the router listens on the published ports, so QEMU publishes no port.
         let publish = if router_of(&folder)?.is_some() {
             &[]
         } else {
@@ -186,7 +189,7 @@ impl QemuDriver {
             folder.write_launch(&launch)?;
         }
         for port in added {
-            // An earlier call may have ended between the change and its record.
+            // An interrupted call may have published the port without recording it.
             unpublish(&mut monitor, &port)?;
             if !try_publish(&mut monitor, &port)? {
                 return Err(io::Error::other(cannot_publish(&port.to_string())).into());
@@ -209,6 +212,7 @@ fn ports_missing_from(list: &[PortForward], ports: &[PortForward]) -> Vec<PortFo
 
 /// Grows a disk of which no point is being read.
 pub(super) fn resize(monitor: &mut Session, node_name: String, size: u64) -> io::Result<()> {
+    // This removes only the inconsistent bitmaps, which would prevent the growth.
     bitmaps::remove(monitor, |_| false)?;
     monitor.execute(&BlockResize { node_name, size }).map(drop)
 }

@@ -22,7 +22,7 @@ use crate::qmp::commands::{CpuAddress, ScsiDisk};
 pub(super) const MICROVM: &str = "microvm";
 /// QEMU's alias of the newest version of the standard PC.
 pub(super) const Q35: &str = "q35";
-/// The same for the machine of ARM guests, which begins the name of each of its versions.
+/// QEMU's alias of the newest machine for ARM guests. The name of each version begins with it, as in `virt-10.0`.
 pub(super) const VIRT: &str = "virt";
 
 /// Least memory of a guest that gets room to grow. Linux sets 64 MiB aside when it may get memory above 4 GiB.
@@ -34,7 +34,8 @@ const MEMORY_MIB_MAX: u64 = 256 << 10;
 const ADDRESS_BITS_MIN: u32 = 39;
 /// Number of times that memory can be added.
 const MEMORY_SLOTS: u32 = 16;
-/// Further memory of a guest whose writes QEMU could miss. With this size, QEMU checks each page by itself.
+/// Memory that is added to an emulated guest whose writes a migration by QEMU before 9.0 could miss. The bug needs a
+/// memory size that is a multiple of 256 KiB. With any other size, QEMU checks each page by itself.
 const PADDING_KIB: u64 = 64;
 
 /// Facts about the host that the hardware depends on.
@@ -136,7 +137,7 @@ pub(super) struct Machine {
     /// Read-only disks that the guest has got from servers during the run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) served_disks: Vec<PluggedVolume>,
-    /// Memory beyond `memory_mib`.
+    /// Memory beyond `memory_mib`: `PADDING_KIB` or 0.
     #[serde(default)]
     pub(super) padding_kib: u64,
     /// Addresses above 4 GiB that UEFI has to leave for PCI devices of the host, if its default is too small.
@@ -161,7 +162,8 @@ impl PluggedVolume {
         }
     }
 
-    /// Returns the name of its device, and the first name of its block node.
+    /// Returns the id of the volume's device in QEMU. Its block node has the same name until a change of pool: see
+    /// `nodes.rs`.
     pub(super) fn node(&self) -> String {
         volume_node_name(self.lun)
     }
@@ -278,6 +280,7 @@ impl Machine {
         }
         let luns = first_lun(hardware.disk_bus)..;
 
+        // A guest with a machine type that QEMU before 9.0 has may migrate to such a QEMU, and from there again.
         let may_reach_old_qemu =
             !is_microvm && launch.machine_type.as_deref().is_some_and(is_before_9_0);
         let needs_padding =
@@ -348,7 +351,7 @@ impl Machine {
         if self.accelerator != Accelerator::Tcg {
             return Ok(());
         }
-        // QEMU 10.0 then resets the record of writes for the wrong memory. It may miss some, or abort.
+        // With DIMMs, QEMU 10.0 resets the dirty bits of the wrong memory. It may miss writes, or abort.
         if !self.dimms.is_empty() {
             return Err(GuestError::NeedsRestart(
                 "without KVM, QEMU cannot move memory that was added to the guest",
@@ -374,7 +377,7 @@ impl Machine {
         self.machine_type.starts_with(VIRT)
     }
 
-    /// Reads the record of the last run. Returns none if a release without machine records has launched it.
+    /// Reads the record of the last run. Returns `None` if a release without machine records has launched that run.
     pub(super) fn read(folder: &Folder) -> io::Result<Option<Self>> {
         // Such a release leaves the record of an earlier run in the folder.
         let plan = folder.plan().map_err(io::Error::other)?;
@@ -426,7 +429,7 @@ fn cpu_argument(launch: &Launch, host: &Host) -> String {
     if host.has_faulty_bmi2 && is_emulated && launch.cpu_model.is_none() {
         argument += ",bmi2=off";
     }
-    // The guest would place devices at addresses that the IOMMU cannot map.
+    // Without this limit, the guest would place devices at addresses that the IOMMU cannot map.
     if !is_emulated
         && let Some(bits) = host.pci_needs.address_bits
         && !argument.contains("host-phys-bits")
@@ -463,7 +466,7 @@ fn devices(launch: &Launch, host: &Host, is_microvm: bool) -> Vec<Device> {
     let has_scsi_first = hardware.disk_bus == DiskBus::Scsi || is_arm;
     // GRUB's graphical terminal hangs or resets the machine if there is no video card.
     let has_video = (has_boot_loader || launch.screen) && !host.lacks_video_card;
-    // The memory of a guest with a PCI device is locked.
+    // A balloon cannot free huge pages, nor the memory of a guest with a PCI device of the host, which is locked.
     let can_return_memory = !hardware.huge_pages && hardware.pci_groups.is_empty();
 
     let mut devices = Vec::new();
@@ -519,7 +522,8 @@ fn devices(launch: &Launch, host: &Host, is_microvm: bool) -> Vec<Device> {
         devices.push(Device::UsbController);
     }
 
-    // The driver of a video card expects its sound in the same slot.
+    // Functions that share a slot on the host share one in the guest. The driver of a video card expects the card's
+    // sound function in the same slot.
     let addresses = Vec::from_iter(
         hardware
             .pci_groups
@@ -562,8 +566,8 @@ fn kernel_arguments(cmdline: &str, host: &Host) -> String {
         wanted.push(("reboot=", "reboot=t".into()));
     }
     if let (Accelerator::Tcg, Some(khz)) = (host.accelerator, host.tsc_khz) {
-        // The machine has one slow timer. On a busy host, a kernel that calibrates the counter against it never
-        // finishes. Without the second argument the guest distrusts the counter, and its clock falls behind.
+        // The machine has one slow timer. On a busy host, a kernel that calibrates the time stamp counter (TSC) against
+        // that timer never finishes. Without `tsc=reliable`, the guest distrusts the TSC, and its clock falls behind.
         wanted.push(("tsc_early_khz=", format!("tsc_early_khz={khz}")));
         wanted.push(("tsc=", "tsc=reliable".into()));
     }

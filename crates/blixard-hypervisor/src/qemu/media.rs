@@ -1,4 +1,5 @@
-//! Changes the CDs of a running guest, and the limits of its disks. QEMU is asked for both, so each call can be repeated.
+//! Changes the CDs of a running guest, and the limits of its disks. Each call first asks QEMU for the present state, so
+//! it can be repeated.
 
 use std::fs::File;
 use std::io;
@@ -20,7 +21,8 @@ use crate::qmp::drives::{
 use crate::sessions::monitor;
 use crate::spec::BaseDisk;
 
-/// Descriptor set of the CD that the first drive gets during a run. Those of volumes are below it.
+/// Number of the descriptor set (QEMU's fdset) for a CD that the first drive gets during a run. The sets of volumes
+/// have lower numbers.
 const FIRST_SET: u32 = 3000;
 
 pub(super) fn change_cds(folder: &Folder, cds: &[Option<BaseDisk>]) -> Result<(), GuestError> {
@@ -95,7 +97,8 @@ fn inherited_set(folder: &Folder, index: usize) -> io::Result<Option<u32>> {
     Ok(position.map(|position| FIRST_FILE_FD as u32 + position))
 }
 
-/// Sets the limits of all disks that the guest can write to, and gives QEMU the memory for their tables.
+/// Sets the I/O limits of all disks that the guest can write to. Also adapts the memory limit of QEMU's control group
+/// to the sizes of these disks, whose qcow2 tables QEMU caches.
 pub(super) fn limit_disks(folder: &Folder, limits: DiskLimits) -> Result<(), GuestError> {
     let mut monitor = monitor(folder)?;
     let bps = limits.bytes_per_s.unwrap_or(0);
@@ -105,6 +108,7 @@ pub(super) fn limit_disks(folder: &Folder, limits: DiskLimits) -> Result<(), Gue
         let Some(disk) = drive.inserted else {
             continue;
         };
+        // The flash chips hold the UEFI firmware and its variables, and get no limit.
         if disk.ro || drive.qdev.contains("flash") {
             continue;
         }

@@ -31,8 +31,8 @@ use crate::{
     Departure, GuestDescription, GuestError, Launch, LaunchError, Migrator, Place, VmState, guard,
 };
 
-/// Time for sending the last memory of a paused guest, as QEMU estimates it: at first, and at most. It doubles whenever
-/// some more passes have not been enough.
+/// QEMU's downtime limit at first, and at most. QEMU pauses the guest once it expects to send the remaining memory
+/// within that time. The limit doubles after every `PASSES_PER_DOWNTIME` passes over the memory.
 const DOWNTIME_MS_FIRST: u64 = 40;
 const DOWNTIME_MS_MAX: u64 = 640;
 const PASSES_PER_DOWNTIME: u64 = 4;
@@ -46,7 +46,8 @@ const SAVE_POLL: Duration = Duration::from_millis(20);
 const PRE_SWITCHOVER: &str = "pre-switchover";
 
 fn ended_early(info: MigrationInfo) -> GuestError {
-    // Only the guard cancels while a node waits. QEMU then describes that as an error of its channel.
+    // While the node waits for a migration, only the guard can have cancelled it. QEMU would describe that as an error
+    // of its channel, so this text names the guard's reasons instead.
     let text = if info.status.starts_with("cancel") {
         format!(
             "the switchover has taken more than {} s, or the guest's lease has ended: try again later, or with --cold",
@@ -245,8 +246,9 @@ impl Migrator for QemuDriver {
 
     fn complete(&self, vm: &str) -> Result<Duration, GuestError> {
         self.with_guest(vm, |folder| {
-            // QEMU cannot close disks that the point of another replica reads.
+            // The switchover closes the disks. QEMU cannot do that while the point of another replica reads them.
             running::end_all(folder)?;
+            // From here on, the guard must not resume the guest, which may soon execute on the other host.
             guard::request_hold(folder, true)?;
 
             let mut monitor = monitor(folder)?;
@@ -284,7 +286,8 @@ impl Migrator for QemuDriver {
                 &["setup", "active", PRE_SWITCHOVER, "device", "cancelling"],
             )?;
             guard::request_hold(folder, false)?;
-            // The other hypervisor may have announced the guest's cards.
+            // The destination may have announced the guest's cards to the LAN already, so the switches must learn again
+            // that the guest is here.
             monitor.execute(&AnnounceSelf {
                 initial: 50,
                 max: 550,
@@ -351,7 +354,7 @@ impl Migrator for QemuDriver {
             if let Some((receiver, point)) = tracking
                 && mark.exists()
             {
-                // Without the bitmap, the receiver compares the disks.
+                // An error is ignored: without the bitmap, the receiver compares the disks.
                 let _ = bitmaps::begin(&mut monitor, receiver, point);
             }
             remove_file(&mark)?;
@@ -419,6 +422,8 @@ impl Migrator for QemuDriver {
                 _ => Err(GuestError::NotRunning),
             }
         });
+        // A suspend ends the run, so the closure returns an error even after a success. Only the guard's record of the
+        // saved guest shows the result.
         if saved_file.exists() { Ok(()) } else { waited }
     }
 

@@ -1,15 +1,17 @@
-//! Moves a disk to another pool. QEMU copies that of a running guest with a mirror job.
+//! Moves a disk to another pool. QEMU copies the disk of a running guest with a mirror job.
 //!
 //! ```text
 //! driver:  blockdev-mirror ── ready ── bitmaps, job-complete                 concluded ── close the old node
 //! guard:                                  pending ── rename ── job-finalize ──┘
 //! ```
 //!
-//! The guest's writes wait while the job is pending. That does not depend on the node's process.
+//! The guest's writes wait while the job is pending. The guard ends that wait, so the guest does not hang if the node's
+//! process dies.
 //!
-//! After its first pass, the job copies each write of the guest at once, so that it always ends. Such a write waits for
-//! each flush of the copy, which takes long during that pass. A QEMU before 8.2 cannot change the mode of a job, and so
-//! has this one from the start.
+//! After its first pass, the job changes to the mode `write-blocking`. It then copies each write of the guest at once,
+//! so that the job always ends. The first pass avoids that mode, because such a write waits for each flush of the copy,
+//! and flushes take long during that pass. A QEMU before 8.2 cannot change the mode of a job, and so uses
+//! `write-blocking` from the start.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -105,8 +107,9 @@ pub(super) fn end(folder: &Folder) -> Result<(), GuestError> {
             let reason = "QEMU does not end the copy of a disk, as if one of its pools hangs";
             return Err(io::Error::new(io::ErrorKind::TimedOut, reason).into());
         }
-        // The guard may have committed a job that is pending, so only the guard ends that one. It commits no other job
-        // after the withdrawal. QEMU refuses a command whose job has got another status meanwhile.
+        // Only the guard ends a pending job, because it may have committed the copy already. After the withdrawal
+        // above, it can commit no other job. Errors are ignored: QEMU refuses a command if the job's status has changed
+        // meanwhile, and the next round tries again.
         let _ = match job.status.as_str() {
             CONCLUDED => monitor.execute(&JobDismiss { id: MIRROR_JOB }).map(drop),
             PENDING => Ok(()),
@@ -124,7 +127,7 @@ pub(super) fn end(folder: &Folder) -> Result<(), GuestError> {
     let nodes = monitor.execute(&QueryNamedBlockNodes { flat: true })?;
     if both.iter().all(|node| node.among(&nodes).is_some()) {
         for node in both {
-            // QEMU refuses to delete the node that the guest uses.
+            // QEMU refuses to delete the node that the guest uses, so this deletes only the unused node.
             let _ = monitor.execute(&BlockdevDel {
                 node_name: node.name(),
             });
@@ -347,7 +350,8 @@ impl QemuDriver {
             if let Some(own) = self.folder(&vm)
                 && own.path().join(MIRROR_FILE).exists()
             {
-                // A job that stays cannot be committed after the files are tidied. The next point tries again.
+                // An error is ignored: a job that stays cannot be committed once the files are tidied below. The next
+                // point of the guest tries again to end the job.
                 let _ = self.with_guest(&vm, |own| self.end_idle_mirror(own));
             }
         }
@@ -363,7 +367,8 @@ fn complete(own: &Folder, record: &MirrorRecord) -> Result<(), GuestError> {
     let first = DiskNode::first(&record.disk, record.lun);
 
     let mut actions = Vec::new();
-    // The new node has no named bitmaps yet.
+    // Either name may be that of the old node. Only the old node has named bitmaps, so trying both copies them in the
+    // right direction.
     for source in [first, first.other()] {
         let Some(source_node) = source.among(&nodes) else {
             continue;

@@ -115,7 +115,7 @@ impl QemuOptions {
         format!("qemu-system-{}", architecture.linux_name()).into()
     }
 
-    /// Returns the path of QEMU, or none if it is not installed.
+    /// Returns the path of QEMU, or `None` if it is not installed.
     pub fn program(&self) -> Option<PathBuf> {
         find_qemu(&self.qemu, search_path)
     }
@@ -135,7 +135,7 @@ pub struct QemuDriver {
     probed: Mutex<Option<Probed>>,
     /// Last known features of QEMU.
     features: Mutex<Option<Features>>,
-    /// Abilities of the QEMU with these features.
+    /// Cached abilities of QEMU, with the features of the binary that has reported them.
     offered: Mutex<Option<(Features, blixard_core::Hypervisor)>>,
     /// The `swtpm` that has passed its test.
     tested_tpm: Mutex<Option<features::Program>>,
@@ -179,8 +179,8 @@ impl QemuDriver {
         })
     }
 
-    /// Runs the guests of this architecture, for which the options must name a QEMU. Unless it is that of the host, they
-    /// are emulated.
+    /// Makes the driver run guests of this architecture. The options must name a QEMU for it. Guests of another
+    /// architecture than the host's are emulated.
     #[must_use]
     pub fn with_architecture(self, architecture: Architecture) -> Self {
         Self {
@@ -189,7 +189,8 @@ impl QemuDriver {
         }
     }
 
-    /// Takes UEFI firmware only from this folder, if one is given. It has QEMU's descriptors, or the files of OVMF.
+    /// Takes UEFI firmware only from this folder, if one is given. The folder must have QEMU's firmware descriptors, or
+    /// the files of OVMF.
     #[must_use]
     pub fn with_firmware_folder(self, firmware_folder: Option<PathBuf>) -> Self {
         Self {
@@ -276,7 +277,8 @@ impl QemuDriver {
 
     /// Reaps the guards of this process that have ended. Until then the kernel keeps their process ids.
     fn reap(&self) {
-        // One call tells whether any child has ended, and leaves that to its owner.
+        // One system call tells whether any child of this process has ended. `NOWAIT` does not reap that child, which
+        // may belong to other code.
         let peek = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
         if matches!(rustix::process::waitid(WaitId::All, peek), Ok(None)) {
             return;

@@ -34,8 +34,8 @@ pub(super) fn missing_in(error: &str) -> Option<&str> {
 }
 
 impl QemuDriver {
-    /// Returns true if QEMU has a device. It asks again for a missing one, because the installation of a module does not
-    /// change the program.
+    /// Returns true if QEMU has a device. Only the presence of a device is cached: installing a module does not change
+    /// QEMU's binary, so nothing else would show that a missing device has been added.
     fn has_device(&self, device: &str) -> io::Result<bool> {
         let mut known = self.known_devices.lock();
         if !known.contains(device) {

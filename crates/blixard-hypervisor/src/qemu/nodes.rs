@@ -11,10 +11,11 @@ use crate::folder::{DISK_FILE, FIRST_FILE_FD, Folder};
 use crate::qmp::Session;
 use crate::qmp::commands::{NamedNode, QueryNamedBlockNodes, RemoveFd};
 
-/// Descriptor set of the first volume that a running guest gets. Those of points are below it.
+/// Number of the descriptor set (QEMU's fdset) for the first volume that a running guest gets. The sets of points have
+/// lower numbers.
 const FIRST_VOLUME_SET: u32 = 2000;
 
-/// First descriptor set of the files in new pools. Those of served disks are below it.
+/// First descriptor set for the new files of disks that change their pool. The sets of served disks have lower numbers.
 const FIRST_MOVED_SET: u32 = 5000;
 
 /// One of the two names of a disk in its guest's QEMU.
@@ -22,7 +23,7 @@ const FIRST_MOVED_SET: u32 = 5000;
 pub(super) struct DiskNode<'a> {
     /// Id of the disk.
     id: &'a str,
-    /// Logical unit of a volume.
+    /// Logical unit of a volume; `None` for the VM's own disk.
     lun: Option<u8>,
     is_second: bool,
 }
@@ -92,7 +93,7 @@ impl<'a> DiskNode<'a> {
         [first, first + 1]
     }
 
-    /// Closes the files of a node that does not exist, so that their space can be freed.
+    /// Closes the files of a node that has been deleted or was never added, so that their space can be freed.
     pub(super) fn close_files(self, monitor: &mut Session, folder: &Folder) -> io::Result<()> {
         let mut sets = Vec::from(self.moved_sets());
         if !self.is_second {
@@ -122,7 +123,8 @@ impl<'a> DiskNode<'a> {
     /// Returns true if a path from the guard's plan is the file of this disk.
     fn is_own_file(self, path: &Path) -> bool {
         match self.lun {
-            // If the guest has migrated here, the folder of a volume was that of a replica at the start.
+            // Only the end of the path is compared. If the guest has migrated here, the plan still has the path that
+            // the volume had as a replica.
             Some(_) => path.ends_with(Path::new(self.id).join(DISK_FILE)),
             None => path == Path::new(DISK_FILE),
         }

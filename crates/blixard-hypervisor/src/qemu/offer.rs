@@ -251,12 +251,13 @@ fn read(output: &[u8], architecture: Architecture, accelerator: Accelerator) -> 
                 .filter(|name| name != cpu::HOST)
                 .collect(),
         };
-        // An older QEMU has no device through which such a guest reports a panic.
+        // QEMU before 6.0 has no device through which an ARM guest reports a panic.
         hypervisor.abilities = Some(Box::new(read_devices(output, (6, 0))?));
         return Some(hypervisor);
     }
 
-    // An emulated CPU leaves out the features that QEMU lacks.
+    // Under KVM, a model is usable only if the host has all its features. Without KVM, any model is usable, because an
+    // emulated CPU leaves out the features that QEMU lacks.
     let models = answer_in::<QueryCpuDefinitions>(output)?
         .into_iter()
         .filter(|model| model.migration_safe);

@@ -33,7 +33,9 @@ const _: () = assert!(
 );
 
 impl QemuDriver {
-    /// A guest that has run before comes with the place of its volumes: replicas for that of another host.
+    /// Prepares the folder for a run, and writes and returns the guard's plan. `earlier` is `None` for a boot.
+    /// Otherwise it has the guest that continues and the place of its volumes, which is `Place::Replicas` for a guest
+    /// that migrates here.
     pub(super) fn prepare(
         &self,
         folder: &Folder,
@@ -84,7 +86,8 @@ impl QemuDriver {
                 .root
                 .stored(place, &volume.id)
                 .map_err(step_failed(&doing))?;
-            // A pool that is not mounted may return, unlike a missing file.
+            // This fails with `Prepare` if the volume's pool is not mounted, because the pool may return. A missing
+            // file fails below, with `Unsuitable`.
             pools::exists(&own.path().join(DISK_FILE)).map_err(step_failed(&doing))?;
             let sized = grow_to(&own, volume.bytes);
             sized.map_err(|error| unsuitable(format!("volume {}: {error}", volume.serial)))?;
@@ -221,7 +224,7 @@ impl QemuDriver {
             .probed()
             .map_err(step_failed("probe the accelerators of this host"))?;
         let accelerator = self.accelerator(&probed)?;
-        // Without these facts, guests only cannot grow while they run.
+        // If these facts cannot be read, the guest still starts, but cannot grow while it runs.
         let room = match (
             host::probe(Path::new("/")),
             fs::read_to_string("/proc/cpuinfo"),

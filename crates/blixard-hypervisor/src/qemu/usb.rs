@@ -1,7 +1,7 @@
 //! Gives a running guest USB devices of its host, and takes them away.
 //!
-//! A device gets a new number each time that it is plugged in, and QEMU's device is named after that. So a comparison
-//! with the host finds one that has come back.
+//! A device gets a new number each time that it is plugged into the host, and the id of QEMU's device has that number.
+//! So a comparison of QEMU's ids with the host's numbers finds a device that was unplugged and plugged in again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -21,7 +21,7 @@ use crate::sessions::monitor;
 
 const ID_PREFIX: &str = "usb-host";
 
-/// Descriptor set of the device with the number 0. Those of disks are below it.
+/// Number of the descriptor set (QEMU's fdset) for the device with the number 0. The sets of disks have lower numbers.
 const FIRST_SET: u32 = 10_000;
 
 pub(super) fn may_have_devices(folder: &Folder) -> bool {
@@ -45,7 +45,8 @@ pub(super) fn check_no_host_devices(folder: &Folder, machine: &Machine) -> Resul
     Ok(())
 }
 
-/// Returns the devices that the guest cannot get, with the reason. The caller holds the VM's lock.
+/// Gives the guest the `wanted` devices, and removes all others. Returns the devices that the guest cannot get, with
+/// the reason. The caller holds the VM's lock.
 pub(super) fn set_devices(
     folder: &Folder,
     wanted: &[DeviceDefinition],
@@ -64,7 +65,8 @@ pub(super) fn set_devices(
     let mut missing = Vec::new();
     for definition in wanted {
         let matches = host.usb_matches(definition);
-        // A second device with the same ids takes nothing from the guest.
+        // The guest keeps a matching device that it has, even if a second device with the same ids has been plugged
+        // into the host.
         let is_plugged = matches
             .iter()
             .any(|device| unwanted.remove(&device.number()));

@@ -120,7 +120,7 @@ impl QemuDriver {
             let uses_io_uring = self.can_use_io_uring();
             let mut monitor = monitor(folder)?;
             let fdset_id = DiskNode::plugged_set(volume.lun);
-            // QEMU refuses this unless an earlier call has left the set behind.
+            // An earlier call may have left the set behind. Otherwise QEMU refuses the removal, which is harmless.
             let _ = monitor.execute(&RemoveFd { fdset_id });
             monitor.execute_with_fd(&AddFd { fdset_id }, file.as_fd())?;
             monitor.execute(&BlockdevAdd {
@@ -152,7 +152,8 @@ impl QemuDriver {
         Ok(())
     }
 
-    /// Returns the folder and the record of a running guest, with a volume that it has.
+    /// Returns the folder and the machine record of a running guest, and the record's entry for `volume`. Returns
+    /// `None` if the guest does not run or does not have that volume.
     fn holder(
         &self,
         vm: &str,
@@ -226,7 +227,8 @@ impl QemuDriver {
         }
         mirror::end_jobs(&folder)?;
 
-        // QEMU refuses to remove what an earlier call has removed. A device that stays keeps its node, which is an error.
+        // An error of `device_del` is ignored, because an earlier call may have removed the device. If the device
+        // stays, it keeps its block node in use, and `delete_node` fails.
         let mut monitor = monitor(&folder)?;
         let _ = monitor.execute(&DeviceDel { id: plugged.node() });
         let first = DiskNode::of_volume(&plugged);

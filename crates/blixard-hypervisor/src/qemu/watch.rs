@@ -88,7 +88,7 @@ impl GuardWatch {
         }
     }
 
-    /// Returns the VMs that may have changed as soon as there are any, and none after the timeout.
+    /// Returns the VMs that may have changed as soon as there are any, and an empty set after the timeout.
     pub(super) fn wait(&self, known: &KnownGuests, timeout: Duration) -> BTreeSet<String> {
         let begun = Instant::now();
         loop {
@@ -109,8 +109,8 @@ impl GuardWatch {
         }
     }
 
-    /// Waits for a change, and notes the guards that have ended. An end is noted once, because a caller that waits
-    /// again before it has looked at the VM would never sleep.
+    /// Waits for a change, and notes the guards that have ended. Such a guard is no longer watched. Otherwise a caller
+    /// that waits again before it has observed the VM would never sleep.
     fn poll(&self, known: &KnownGuests, timeout: Duration) {
         let all = Vec::from_iter(
             self.watched()

@@ -15,7 +15,8 @@ commands! {
     GuestFileRead "guest-file-read" { handle: i64, count: usize } -> FileContent;
     GuestFileClose "guest-file-close" { handle: i64 } -> IgnoredAny;
 
-    /// Flushes the guest's file systems, and blocks writes to them. The answer to both commands is their number.
+    /// Flushes the guest's file systems, and blocks writes to them. The answer to this command and to the thaw is the
+    /// number of file systems.
     GuestFsfreezeFreeze "guest-fsfreeze-freeze" {} -> u64;
     GuestFsfreezeThaw "guest-fsfreeze-thaw" {} -> u64;
     GuestGetFsinfo "guest-get-fsinfo" {} -> Vec<FileSystem>;

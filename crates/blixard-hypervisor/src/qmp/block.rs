@@ -44,7 +44,8 @@ pub(crate) struct Cache {
     pub(crate) no_flush: bool,
 }
 
-/// Points of one guest at a time: a backup, a snapshot or export, and those of its replicas.
+/// Most points of one guest that are read at the same time: a backup, a snapshot or export, and the points for its
+/// replicas.
 pub(crate) const POINT_SLOTS: usize = 6;
 /// Nodes of one point: the disk, the UEFI variables and the volumes.
 pub(crate) const POINT_NODES: usize = 2 + VOLUMES_MAX;

@@ -136,7 +136,7 @@ pub(crate) enum Action {
         target: String,
         bitmaps: Vec<String>,
     },
-    /// Adds the bitmaps of other nodes to one.
+    /// Merges bitmaps of other nodes into the bitmap `target` of `node`.
     #[serde(rename = "block-dirty-bitmap-merge")]
     MergeAcrossNodes {
         node: String,

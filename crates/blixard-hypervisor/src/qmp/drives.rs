@@ -33,7 +33,8 @@ pub(crate) struct Medium {
     pub(crate) image: NodeImage,
 }
 
-/// Limits a drive together with all other limited ones. 0 stands for no limit.
+/// Sets the I/O limits of a drive. All limited drives are in one throttle group, so they share the limits. 0 stands for
+/// no limit.
 #[derive(Serialize)]
 pub(crate) struct SetThrottle {
     id: String,

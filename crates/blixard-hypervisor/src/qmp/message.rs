@@ -164,14 +164,14 @@ struct EventData {
     action: Option<String>,
     reason: Option<String>,
     status: Option<String>,
-    /// Id of a job, under either name.
+    /// Id of a job. Some events have it in `id`, and others in `device`.
     id: Option<String>,
     device: Option<String>,
     error: Option<IgnoredAny>,
 }
 
 impl Message {
-    /// Decodes a line. Returns none for an unknown event, and for a line that is no message.
+    /// Decodes a line. Returns `None` for an unknown event, and for a line that is no message.
     pub(super) fn decode(line: &[u8]) -> Option<Self> {
         let after_mark = line.rsplit(|&byte| byte == AGENT_MARK).next()?;
         let Envelope {

@@ -5,10 +5,10 @@ use serde::{Deserialize, Serialize};
 
 use super::message::commands;
 
-/// Name of the descriptor, and its address.
+/// Name that QEMU gets for the descriptor of the migration stream, and the URI that refers to that name.
 pub(crate) const STREAM_NAME: &str = "migration";
 pub(crate) const STREAM_URI: &str = "fd:migration";
-/// In place of QEMU's limit of 128 MiB/s.
+/// Bandwidth limit of a migration: in effect none. QEMU's default is 128 MiB/s.
 const BYTES_PER_S_MAX: u64 = 1 << 40;
 /// Percentage by which QEMU slows a guest down whenever its memory changes too fast.
 const THROTTLE_STEP: u8 = 30;
@@ -151,7 +151,7 @@ impl Version {
 #[serde(rename_all = "kebab-case")]
 pub(crate) struct CpuDefinition {
     pub(crate) name: String,
-    /// Name with a version, if this one has none.
+    /// Versioned name of the model, if `name` has no version.
     pub(crate) alias_of: Option<String>,
     #[serde(default)]
     pub(crate) migration_safe: bool,

@@ -203,8 +203,9 @@ impl Monitor {
         let _ = self.client.flush();
     }
 
-    /// Reads some of the received bytes; returns none when there are none. It never reads everything at once: a
-    /// hypervisor that writes without end would keep its guard from all other work, including a kill request.
+    /// Reads some of the received bytes, and returns their events; `None` if there is nothing to read. It never reads
+    /// everything at once: a hypervisor that writes without end would keep its guard from all other work, including a
+    /// kill request.
     pub(crate) fn receive(&mut self) -> Option<Vec<Event>> {
         if self.is_closed {
             return None;
@@ -307,7 +308,8 @@ impl AsFd for Monitor {
     }
 }
 
-/// Decodes monitor output of a hypervisor, to its end or until a guard would stop reading.
+/// Decodes monitor output of a hypervisor, to its end or until a guard would stop reading. Only `decoders.rs` calls
+/// this.
 pub(crate) fn decode(output: &[u8]) -> io::Result<()> {
     let (ours, mut theirs) = UnixStream::pair()?;
     let mut monitor = Monitor::new(ours, None)?;

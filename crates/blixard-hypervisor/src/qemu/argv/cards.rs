@@ -51,7 +51,8 @@ impl Builder<'_> {
         };
 
         let mut backend = format!("tap,id=net{index},fd={tap}");
-        // The guest of an earlier release may use a feature that this kernel's vhost-net lacks.
+        // Cards that are not portable belong to a guest that an earlier release has started. Such a guest may use a
+        // feature that this kernel's vhost-net lacks.
         if self.backends.has_vhost
             && self.machine.has_portable_cards
             && self.machine.accelerator == Accelerator::Kvm

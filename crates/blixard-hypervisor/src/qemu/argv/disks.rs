@@ -6,7 +6,8 @@ use blixard_core::limits::CDS_MAX;
 use super::super::drives::{cd_device, cd_node, disk_node};
 use super::{Builder, IO_THREAD};
 
-/// Ports of a SATA controller. The one of the machine itself has the CD drives.
+/// Ports of a SATA controller. Disks get additional controllers, because the machine's built-in controller has the CD
+/// drives.
 const SATA_PORTS: usize = 6;
 
 impl Builder<'_> {
@@ -147,15 +148,17 @@ impl Builder<'_> {
     }
 }
 
-/// Cuts serial numbers to the 20 characters of SATA and NVMe. Linux drops a disk that repeats a number, so such a disk
-/// gets the end of its number in place of the middle.
+/// Cuts serial numbers to the 20 characters of SATA and NVMe. Linux drops a disk whose serial number equals that of
+/// another disk. So after a collision, the short form keeps the beginning and the end of the number. If that collides
+/// too, it ends with the disk's position.
 fn short_serials<'a>(serials: impl Iterator<Item = &'a str>) -> Vec<String> {
     let mut short: Vec<String> = Vec::new();
     for (position, serial) in serials.enumerate() {
         let end = serial
             .get(serial.len().saturating_sub(10)..)
             .unwrap_or_default();
-        // No name of a volume has an underscore or a capital letter.
+        // No name of a volume has an underscore or a capital letter, so the last two forms cannot equal the name of
+        // another volume.
         let choices = [
             format!("{serial:.20}"),
             format!("{serial:.9}_{end}"),

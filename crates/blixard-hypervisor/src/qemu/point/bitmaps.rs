@@ -1,7 +1,7 @@
 //! Dirty bitmaps: QEMU's records of what a guest has written since a point.
 //!
-//! They are stored in the disk's file when QEMU ends. The bitmap of the receiver's point keeps recording until that
-//! receiver names a newer one, so a point that fails loses nothing.
+//! The bitmaps are stored in the disk's file when QEMU ends. The bitmap of the point that a receiver has keeps
+//! recording until the receiver names a newer point in `Tracking::since`. So a point that fails loses nothing.
 
 use std::io;
 
@@ -15,7 +15,8 @@ use crate::qmp::commands::{
 const PREFIX: &str = "blixard-";
 /// Finest range that a bitmap for a replica marks.
 const GRANULARITY_BYTES_MIN: u64 = 4096;
-/// Bits of such a bitmap, which are 1 MiB. A disk of more than 32 GiB gets larger ranges.
+/// Most bits of a bitmap for a replica, which take 1 MiB. So on a disk of more than 32 GiB, each bit marks a larger
+/// range.
 const BITS_MAX: u64 = 8 << 20;
 
 fn name_of(receiver: &str, mark: &str) -> String {
@@ -59,8 +60,8 @@ pub(super) fn plan(
     Ok(actions)
 }
 
-/// Begins the record of a new point, if no disk has changed since the receiver's point. Returns false otherwise; a later
-/// [`plan`] then removes what this has added.
+/// Begins the bitmaps of a new point, if no disk has changed since the receiver's point. Returns false if a disk has
+/// changed; a later [`plan`] then removes any bitmap that this function has added.
 pub(super) fn renew_if_unchanged(
     monitor: &mut Session,
     nodes: &[NamedNode],
@@ -74,7 +75,8 @@ pub(super) fn renew_if_unchanged(
     let actions = Vec::from_iter(sources.iter().map(|source| add_record(source, tracking)));
     monitor.execute(&Transaction { actions })?;
 
-    // The new bitmap lacks a write from just before its beginning. The old bitmap has that write.
+    // The guest may have written between the first check and the start of the new bitmap. Only the old bitmap has such
+    // a write, so it is checked again.
     let nodes = monitor.execute(&QueryNamedBlockNodes { flat: true })?;
     Ok(are_unchanged(&nodes, sources, tracking))
 }
@@ -152,15 +154,16 @@ fn fine_granularity(disk_bytes: u64) -> u64 {
         .clamp(GRANULARITY_BYTES_MIN, CHUNK_BYTES)
 }
 
-/// Returns true unless the node is an image, which is read-only and may have bitmaps of its maker.
+/// Returns true for the node of a VM's disk or volume. The node of an image does not count: it is read-only, and may
+/// have bitmaps from the tool that made the image.
 fn is_own(node: &NamedNode) -> bool {
     ["disk", "volume"]
         .iter()
         .any(|own| node.node_name.starts_with(own))
 }
 
-/// Begins the bitmap for a replica that has the present content of all disks. QEMU has not opened them for writing yet,
-/// so it does not store this bitmap.
+/// Begins a bitmap on each disk of a guest that has just migrated here, for a replica that has the present content of
+/// all disks. QEMU has not opened the disks for writing yet, so the bitmaps cannot be persistent.
 pub(in crate::qemu) fn begin(monitor: &mut Session, receiver: &str, mark: &str) -> io::Result<()> {
     let nodes = monitor.execute(&QueryNamedBlockNodes { flat: true })?;
     let mut actions = Vec::new();

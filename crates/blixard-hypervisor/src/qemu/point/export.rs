@@ -25,7 +25,8 @@ const WRITE_BACK_BYTES: usize = 8 << 20;
 
 /// Starts QEMU's server.
 pub(super) fn start_server(monitor: &mut Session, folder: &Folder) -> io::Result<()> {
-    // QEMU holds the socket afterwards. With this copy, a connection would wait for a QEMU that has ended.
+    // QEMU gets its own descriptor of the socket, and ours is closed on return. If ours stayed open, a connection would
+    // wait for a QEMU that has ended, instead of failing.
     let listener = folder.listen(POINT_SOCKET)?;
     monitor.execute_with_fd(
         &Getfd {
@@ -72,8 +73,8 @@ fn range_of(chunk: u64, disk_bytes: u64) -> Range<u64> {
     start..start.saturating_add(CHUNK_BYTES).min(disk_bytes)
 }
 
-/// Passes on a disk with the content that its bitmap marks. Without a bitmap, these are the chunks of which the first
-/// `own_layers` images of its chain have a part.
+/// Sends a disk to `sink`, with the content that the export's bitmap marks. Without a bitmap, it sends each chunk that
+/// is at least partly allocated in the top `own_layers` images of the backing chain.
 pub(super) fn read_disk(
     export: &mut Export,
     source: &Source,
@@ -90,7 +91,8 @@ pub(super) fn read_disk(
     }
     let extra = tracking.and_then(|tracking| tracking.extra_chunks.get(&source.volume));
 
-    // The ranges are found twice, so that only those of one window are in memory.
+    // The first piece announces the number of chunks, so a first pass counts them. The second pass finds the ranges
+    // again, so that only the ranges of one window are in memory.
     let all = bytes.div_ceil(CHUNK_BYTES);
     let mut windows = Vec::new();
     let mut wanted_bytes = 0;
@@ -194,8 +196,9 @@ pub(super) fn write_content(
     flush_every: Duration,
 ) -> io::Result<Option<Piece>> {
     std::thread::scope(|scope| {
-        // Linux starts to write the file's dirty pages, and drops the others. So the disk works between the flushes, and
-        // the guests of this host keep their cached pages. The call blocks while the disk is busy, and is only advice.
+        // At `DONTNEED`, Linux starts to write the file's dirty pages, and drops its clean pages from the cache. So the
+        // disk works between the flushes, and the guests of this host keep their cached pages. The call blocks while
+        // the disk is busy, so it has a thread of its own. It is only advice, so errors are ignored.
         let (write_back, requests) = mpsc::sync_channel(1);
         std::thread::Builder::new()
             .name("write-back".into())
@@ -256,8 +259,9 @@ fn write_pieces(
 
 /// Returns for each chunk whether a part of it has a value that `matches`.
 ///
-/// QEMU looks at the scratch file first and at the disk next, so one query can show a write that the guest made in
-/// between. The old content is in the scratch file from then on, and a second query shows that.
+/// The status is queried twice. For a running guest, QEMU looks at the scratch file first and at the disk next. If the
+/// guest writes in between, the answer describes the new content instead of the point. The old content is in the
+/// scratch file from then on, so the second query describes the point.
 fn matching(
     export: &mut Export,
     context: Context,

@@ -30,9 +30,10 @@ use crate::point::{CHUNK_BYTES, FirmwareFile, GuestActivity, Piece, Place, Store
 use crate::qmp::block::POINT_SLOTS;
 use crate::spec::BaseDisk;
 
-/// Time for which the point of a replica waits for other work on a VM, which may take hours, and the interval at which
-/// it checks. Its caller can be interrupted only between two calls.
+/// Time for which the point of a replica waits for the lock of a VM or disk. Other work may hold that lock for hours,
+/// and the caller can be interrupted only between two calls.
 const REPLICA_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Interval at which the file lock of a guard is checked.
 const LOCK_POLL: Duration = Duration::from_millis(10);
 /// Time for which a point waits for the end of a guard whose guest has ended.
 const GUARD_END_TIMEOUT: Duration = Duration::from_secs(5);
@@ -50,7 +51,8 @@ struct Source {
     changes: Option<String>,
 }
 
-/// Points of running guests that are being read, each by its VM and its number there.
+/// Points of running guests that are being read, each as its VM and its slot. A slot is a number below `POINT_SLOTS`
+/// that keeps the names of overlapping points apart in QEMU.
 #[derive(Default)]
 pub(super) struct Slots(Mutex<BTreeSet<(String, usize)>>);
 
@@ -143,7 +145,8 @@ impl QemuDriver {
         let ended = if self.point_slots.is_idle(&launch.vm) {
             running::end_all(&folder)
         } else {
-            // A part that stays would fail each later point in this slot, as long as another one is being read.
+            // If the cleanup of this slot fails, all points are ended. Otherwise a leftover node or job would fail each
+            // later point in this slot, as long as another point is being read.
             running::end(&folder, slot).or_else(|_| running::end_all(&folder))
         };
         let activity = read?;
@@ -152,7 +155,8 @@ impl QemuDriver {
             ended?;
         }
 
-        // The guest could not write to a volume that it does not have. It must not have got such a volume meanwhile.
+        // A volume of the launch that the guest did not have is read from its file. The file still has its content of
+        // the point's instant, unless the guest has got the volume meanwhile.
         let plugged_now = plugged_volumes(&folder, launch)?;
         for volume in &launch.volumes {
             if has_volume(&plugged, volume) {
@@ -264,7 +268,8 @@ fn base_of(launch: &Launch) -> io::Result<Option<&BaseDisk>> {
     Ok(launch.disks.first().and_then(|disk| disk.base.as_ref()))
 }
 
-/// Reads a firmware file, if the VM has it. A guard replaces that of the TPM as a whole, so its guest may run.
+/// Reads a firmware file, if the VM has it. A guard replaces the TPM's file atomically, so that file can be read while
+/// the guest runs.
 fn firmware_in_file(folder: &Folder, file: FirmwareFile) -> io::Result<Option<Piece>> {
     match crate::folder::read_firmware_file(&folder.path().join(file.name())) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

@@ -15,7 +15,8 @@ use crate::restore::RESTORED_FILE;
 use crate::root::write_as_stopped;
 use blixard_disks::overlay;
 
-/// Time between two flushes. A killed QEMU loses what it has not flushed, which a first copy would have to send again.
+/// Time between two flushes of a replica. A killed QEMU loses what it has not flushed, and the first copy of a disk
+/// would have to send that data again.
 const REPLICA_FLUSH_EVERY: Duration = Duration::from_secs(1);
 
 fn misplaced() -> io::Error {
@@ -78,8 +79,8 @@ impl QemuDriver {
         self.root.finish_restore(&launch.vm)
     }
 
-    /// Writes each disk of a point to [`RESTORED_FILE`] in its folder, which it adds to `built`. Returns the point's
-    /// firmware files.
+    /// Writes each disk of a point to [`RESTORED_FILE`] in the disk's folder, and adds that folder to `built`. Returns
+    /// the point's firmware files.
     fn build_disks(
         &self,
         own: &Folder,
@@ -132,7 +133,8 @@ impl QemuDriver {
                     .prepare(&folder.path().join(RESTORED_FILE), DISK_FILE, pool)?;
             overlay::create(&real, size, base)?;
 
-            // A disk without content needs no image, which its node may still be fetching.
+            // A disk without content is complete now. QEMU need not open it with its image, which the node may still be
+            // fetching.
             next = pieces.next().transpose()?;
             let Some(first) = next.take_if(|piece| !matches!(piece, Piece::Disk { .. })) else {
                 continue;
@@ -156,7 +158,8 @@ impl QemuDriver {
     ) -> io::Result<()> {
         let folder = self.root.stored(disk.place, &disk.id)?;
         if disk.starts_empty && folder.has_disk() {
-            // The file of a pool is behind a link, and its stamp stays beside it.
+            // The disk of a pool is behind a link. Only the link's target is replaced, so that the disk stays beside
+            // its stamp.
             let real = folder.path().join(DISK_FILE).canonicalize()?;
             overlay::create(&real, disk.bytes, disk.base.as_ref())?;
         }
@@ -185,13 +188,15 @@ impl QemuDriver {
         let replica = self.root.stored(Place::Replicas, id)?;
         if !vm.is_some_and(|launch| has_arrived(&replica, launch)) {
             self.abandon(id)?;
+            // With size 0, this only checks that the replica has a disk with a valid header.
             grow_to(&replica, 0)?;
         }
         self.root.promote(id, vm)
     }
 }
 
-/// Writes the records of a VM that has none, because a disk without them counts as damaged.
+/// Writes the records of a stopped VM if the folder has no readable launch, because a disk without records counts as
+/// damaged. Fails if the folder has a launch of another epoch or of a later run.
 fn record_as_stopped(folder: &Folder, launch: &Launch) -> io::Result<()> {
     match folder.launch() {
         Ok(Some(last)) if last.epoch == launch.epoch && last.run <= launch.run => Ok(()),

@@ -1,8 +1,9 @@
 //! Reads a point of a running guest.
 //!
-//! From the instant of the point on, a job for each disk copies each range to a scratch file before the guest overwrites
-//! it. The scratch file on top of the disk therefore shows the point. The guest waits only for its own host's disk.
-//! Several points can overlap. Each has a slot, from which the names of its parts follow.
+//! From the instant of the point on, a job for each disk copies each range to a scratch file before the guest
+//! overwrites it. The scratch file on top of the disk therefore shows the point. The guest waits only for its own
+//! host's disk. Several points can overlap. Each has a slot: a number from which the names of its parts follow. The
+//! parts are a descriptor set, a scratch node, a job and an export for each disk.
 //!
 //! The point of a replica needs none of these parts if the guest has written nothing since the last one.
 
@@ -75,7 +76,7 @@ impl<'a> GuestDisk<'a> {
 
 /// A point of a running guest.
 pub(super) enum TakenPoint {
-    /// The disks are as the receiver has them. These are all pieces.
+    /// No disk has changed since the receiver's point. These pieces are the whole point.
     Unchanged(Vec<Piece>),
     Kept(KeptPoint),
 }
@@ -97,7 +98,7 @@ fn changes_of(slot: usize) -> String {
     format!("changes{slot}")
 }
 
-/// Removes all parts of all points from QEMU, which frees the scratch files. Those that are being read then fail. The
+/// Removes all parts of all points from QEMU, which frees the scratch files. Points that are being read then fail. The
 /// caller holds the VM's lock.
 pub(in crate::qemu) fn end_all(folder: &Folder) -> Result<(), GuestError> {
     if !folder.path().join(POINT_FILE).exists() {
@@ -124,14 +125,16 @@ fn end_slots(folder: &Folder, slots: &[usize]) -> Result<(), GuestError> {
         .iter()
         .flat_map(|slot| (0..POINT_NODES).map(|index| (*slot, index)));
     for (slot, index) in parts {
-        // Each part gets its set first, and loses it last.
+        // The descriptor set of a disk is added before its other parts, and removed after them. So without the set,
+        // there is nothing to remove.
         let fdset_id = set_of(slot, index);
         if !sets.iter().any(|set| set.fdset_id == fdset_id) {
             continue;
         }
 
         let name = point_name(slot, index);
-        // QEMU refuses to remove what does not exist. An export that stays keeps its node, which is an error.
+        // An error is ignored, because the export may not exist. If an export stays, it keeps its node in use, and
+        // `delete_node` fails.
         let _ = monitor.execute(&BlockExportDel {
             id: export::id_of(&name),
             mode: "hard",
@@ -232,7 +235,7 @@ pub(super) fn take(
     keep(folder, slot, disks, sources, variables_bytes, tracking).map(TakenPoint::Kept)
 }
 
-/// Returns the pieces of a new point, if its disks are those of the receiver's point.
+/// Returns all pieces of a new point if no disk has changed since the receiver's point, and `None` otherwise.
 fn take_unchanged(
     monitor: &mut Session,
     folder: &Folder,
@@ -275,7 +278,8 @@ fn firmware_of(
     firmware_in_file(folder, file)
 }
 
-/// Has QEMU keep the present content of some disks, and that of the UEFI variables if they have a size.
+/// Has QEMU keep the present content of some disks. It also keeps the UEFI variables if `variables_bytes`, their size,
+/// is `Some`.
 fn keep(
     folder: &Folder,
     slot: usize,
@@ -325,7 +329,7 @@ fn keep(
     };
     let taken =
         monitor(folder).and_then(|mut monitor| Ok(monitor.execute(&Transaction { actions })?));
-    // The TPM is at least as new as the disks, so it has each key that they need.
+    // The TPM's state is read after the instant of the disks, so it has each key that the disks need.
     let tpm = firmware_of(folder, &sources, FirmwareFile::Tpm);
     // Errors wait until here, so that the guest is thawed in any case.
     let was_frozen = match freeze {
@@ -403,10 +407,12 @@ impl KeptPoint {
             sink(piece)?;
         }
         for (source, export) in &mut self.disks {
+            // The two layers above the image are the scratch file and the disk's own file.
             export::read_disk(export, source, 2, tracking, sink)?;
         }
 
-        // Without its job, a scratch node shows newer content, and reports no error.
+        // The jobs must have run until now. Without its job, a scratch node shows the guest's newer content, and the
+        // reads above would have reported no error.
         let mut monitor = monitor(folder)?;
         for index in 0..self.disks.len() + usize::from(self.variables.is_some()) {
             let status = monitor.job_status(&point_name(self.slot, index))?;
@@ -451,7 +457,7 @@ struct Freeze {
 }
 
 impl Freeze {
-    /// Returns none if the guest has no agent that answers.
+    /// Asks the guest's agent to freeze the file systems. Returns `None` if the guest has no agent that answers.
     fn begin(folder: &Folder) -> Option<Self> {
         // The guards of releases without machine records do not thaw.
         Machine::read(folder).ok()??;

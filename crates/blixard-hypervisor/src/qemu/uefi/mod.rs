@@ -19,7 +19,7 @@ pub(super) const ADVICE: &str = "install the package ovmf or edk2-ovmf (for ARM,
 /// Way in which a run begins.
 #[derive(Clone, Copy)]
 pub(super) enum Start {
-    /// The guest boots. With a value, its variables turn Secure Boot on or off.
+    /// The guest boots. If `secure_boot` is `Some`, Secure Boot is turned on or off in its variables.
     Boot { secure_boot: Option<bool> },
     /// The guest has read its variables before, so they must not change.
     Resume,
@@ -62,7 +62,8 @@ pub(super) fn prepare(
     };
     let mut file = match &present {
         None => firmware.read_template(folder)?,
-        // Without a platform key, the firmware would boot anything.
+        // Without a platform key (PK), the firmware would boot anything. So the template, which has the keys, replaces
+        // such variables.
         Some(file) if switch == Some(true) && values(file, "PK").is_empty() => {
             firmware.read_template(folder)?
         }

@@ -119,7 +119,8 @@ pub(in crate::qemu) fn search(
             found
         }
     };
-    // Nearly all distributions have the larger size, so a guest with it can move live to most hosts.
+    // Firmware with the larger file of variables comes first. Nearly all distributions have that size, so a guest with
+    // it can migrate to most hosts.
     found.sort_by_key(|firmware| Reverse(firmware.variables_bytes));
     found
 }
@@ -193,7 +194,8 @@ impl Descriptor {
             return None;
         }
 
-        // Keys without SMM would not protect a guest, and only a guest with Secure Boot gets SMM.
+        // A firmware must have both enrolled keys and SMM, or neither. Keys without SMM would not protect a guest, and
+        // only a guest with Secure Boot gets SMM.
         let is_secure = self.has_feature("enrolled-keys");
         if is_secure != self.has_feature("requires-smm") {
             return None;
@@ -217,7 +219,7 @@ impl FlashFile {
 }
 
 impl Firmware {
-    /// Returns none if a file cannot be read, or the variables would not fit into a point.
+    /// Returns `None` if a file cannot be read, or if the variables would not fit into one chunk of a point.
     fn new(code: BaseDisk, template: BaseDisk, is_secure: bool) -> Option<Self> {
         File::open(&code.path).ok()?;
         let mut file = File::open(&template.path).ok()?;

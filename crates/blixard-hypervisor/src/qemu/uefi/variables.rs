@@ -36,6 +36,7 @@ struct Variable {
     name: Range<usize>,
 }
 
+/// Decodes a little-endian number.
 fn number(bytes: &[u8]) -> usize {
     bytes
         .iter()
@@ -103,7 +104,7 @@ pub(in crate::qemu) fn needs_large_firmware(file: &[u8]) -> bool {
     file.len() > SMALL_FILE_BYTES && is_much
 }
 
-/// Returns a template with the variables of a file in place of its own, or none if it cannot take them.
+/// Returns a copy of `template` with the variables of `file` in place of its own, or `None` if it cannot take them.
 pub(super) fn copy_into(file: &[u8], template: &[u8]) -> Option<Vec<u8>> {
     let (format, store) = store_in(template)?;
     if store_in(file)?.0 != format
