@@ -42,10 +42,12 @@ const JOURNALS: &str = "journals";
 const READY: &str = "ready";
 const PARTIAL: &str = "partial";
 
-/// Finds the image below the copy of a disk with a stamp. Returns none for a copy that is of no use any more.
+/// Finds the image below the copy of a disk with a stamp. `Some(None)` is a copy without an image, such as that of a
+/// volume. `None` is a copy that is of no use any more.
 pub(crate) type BaseOf<'a> =
     &'a dyn Fn(DiskId, Option<&Stamp>) -> io::Result<Option<Option<BaseDisk>>>;
 
+/// Content of `replica.json`.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub(crate) point: PointInfo,
@@ -115,7 +117,8 @@ pub(crate) struct ReplicaFiles {
     driver: Arc<dyn VmDriver>,
     trash: Trash,
     pools: NodePools,
-    /// Held while the journal of an earlier attempt is applied. It may have disks of what is another group by now.
+    /// Held while the journal of an earlier attempt is applied. The locks of the disks are not enough: the journal may
+    /// include disks that belong to another group by now.
     recovery: Mutex<()>,
 }
 
@@ -246,7 +249,8 @@ impl ReplicaFiles {
         Ok(true)
     }
 
-    /// Marks the file of a replica as a mixture of two points, until it gets this stamp for good.
+    /// Marks the file of a replica as a mixture of two points. The mark stays until the change is complete and `target`
+    /// is written as the stamp.
     pub(crate) fn begin_change(&self, target: &Stamp) -> io::Result<()> {
         let folder = self.folder(Place::Replicas, target.disk());
         stamps::write_in(&folder, &StampFile::changing_to(target.clone()))
@@ -256,7 +260,8 @@ impl ReplicaFiles {
     pub(crate) fn set_point_in(&self, folder: &Path, point: Option<PointInfo>) -> io::Result<()> {
         let found = stamps::read_in(&self.pools, folder)?;
         let Some(file) = found.beside else {
-            // The data is of an earlier release, so no note of a later stamp describes it.
+            // The data has no stamp, so an earlier release wrote it. The note, which is the node's copy of the last
+            // stamp, does not describe such data.
             stamp_file::remove_note(folder)?;
             return match point {
                 Some(point) => write_record_in(folder, Record::new(point)),
@@ -272,7 +277,8 @@ impl ReplicaFiles {
         stamps::write_in(folder, &file)
     }
 
-    /// Gives the disk in a folder a point, and keeps the note which shows that the disk has gone back with its pool.
+    /// Gives the disk in a folder a point, but leaves the note, which is the node's copy of the last stamp. The newer
+    /// stamp in the note shows that the disk's pool has returned with old content.
     pub(crate) fn set_point_of_old_copy(&self, folder: &Path, point: PointInfo) -> io::Result<()> {
         let Some(file) = self.stamps_in(folder)?.beside else {
             // With a note and no stamp, the disk would count as incomplete, and could be deleted.
@@ -287,7 +293,8 @@ impl ReplicaFiles {
         stamp_file::write_without_note(folder, &serde_json::to_vec(&file)?)
     }
 
-    /// Gives a replica to the trash whose pool has lost its file, so that a new one can take its place.
+    /// Moves a replica to the trash if its pool has lost the file, so that a new replica can take its place. Only the
+    /// symlink into the pool is left in that case.
     pub(crate) fn discard_if_lost(&self, disk: DiskId) -> io::Result<()> {
         let link = self.folder(Place::Replicas, disk).join(DISK_FILE);
         if has_entry(&link)? && !self.file_exists(disk)? {
@@ -500,7 +507,8 @@ impl ReplicaFiles {
                 let mut stored = StoredDisk::new(Place::Replicas, disk.to_string(), volume, bytes);
                 stored.base.clone_from(base);
                 stored.starts_empty = head.renewed == Some(*disk);
-                // A file that is too small grows when it is used. So most points of an idle guest need no QEMU.
+                // A disk without changed chunks is skipped, so most points of an idle guest need no QEMU. That is safe
+                // even if the disk has grown: a file that is too small grows when it is used.
                 if chunks > 0 || stored.starts_empty {
                     if let Some(target) = stamp_of(&head.stamps, *disk) {
                         self.begin_change(target)?;
@@ -510,7 +518,7 @@ impl ReplicaFiles {
                         .map_err(driver_error)?;
                 }
             }
-            // The next disk follows the frames that were not written.
+            // Skips the frames that were not written, to reach the next disk.
             content.try_for_each(|piece| piece.map(drop))?;
         }
 
@@ -578,7 +586,7 @@ impl ReplicaFiles {
     pub(crate) fn discard(&self, disk: DiskId, reason: TrashReason) -> io::Result<()> {
         let _recovery = self.recovery.lock();
         self.give_up_damaged_journals(&[disk])?;
-        // A disk with a journal may have a part of it.
+        // A journal may have been applied in part, so a disk with a journal goes to the trash without a point.
         let is_at_rest = self.ready_journals(&[disk])?.is_empty();
         let point = match self.file_exists(disk) {
             Ok(true) => self.stored_copy(disk)?.map(|copy| copy.point),
@@ -603,7 +611,7 @@ impl ReplicaFiles {
     }
 }
 
-/// Returns the pieces up to the next disk, which it stores in `following`, or up to the end.
+/// Returns the pieces of the current disk. If a `Piece::Disk` ends them, the iterator stores that piece in `following`.
 pub(crate) fn content_until_next_disk<'a>(
     next: &'a mut dyn FnMut() -> io::Result<Option<Piece>>,
     following: &'a mut Option<Piece>,
@@ -618,7 +626,8 @@ pub(crate) fn content_until_next_disk<'a>(
     content.fuse()
 }
 
-/// Returns the disk that a journal is named after. Those of release 0.3.0 have only their mark.
+/// Returns the disk that a journal is named after. Returns `None` for a journal of release 0.3.0, whose name has only
+/// its mark.
 fn first_disk_of(journal: &Path) -> Option<DiskId> {
     let name = journal.file_name()?.to_str()?;
     name.split('.').next()?.parse().ok()

@@ -139,7 +139,7 @@ impl Server {
         }
     }
 
-    /// Ends the wait for the next point of a group, if its own node asks for that.
+    /// Makes this node's replica fetch its next point now, if `asking` is the node that has the group.
     fn hurry_replica(&self, group: DiskId, asking: NodeId) {
         let context = &self.context;
         let source = context

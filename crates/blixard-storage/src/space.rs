@@ -36,7 +36,8 @@ impl Space {
         space
     }
 
-    /// Adds a pool. The work itself reports one that is unavailable.
+    /// Adds a pool to the checks. An unavailable pool is skipped, because the work on the disks reports that error
+    /// itself.
     pub(crate) fn add(&mut self, state: &State, name: &PoolName) {
         self.has_disk_in_root |= name.is_default();
         let is_listed = self.pools.iter().any(|(listed, _)| listed == name);

@@ -15,7 +15,7 @@ use blixard_core::{DiskId, EntryId};
 
 use crate::context::Context;
 
-/// Wait for a disk without a file. The drivers of tests have no files at all.
+/// Wait before a disk without a file is checked again. It is long, because the drivers of tests have no files at all.
 const NO_FILE_WAIT: Duration = Duration::from_secs(60);
 
 /// Gives an own disk the stamp for its present use, and tells the cluster.
@@ -25,7 +25,8 @@ pub(crate) async fn update(context: &Arc<Context>, disk: DiskId) -> io::Result<R
         return Ok(Repeat::After(NO_FILE_WAIT));
     };
 
-    // The node looks at an outdated disk again and again, because the right pool may still be mounted.
+    // The node checks an outdated disk repeatedly, because the pool with the current content may yet be mounted. The
+    // cluster needs that report only once.
     let is_known = matches!(report, StampReport::Outdated(_))
         && context.raft.read(|state| state.is_outdated(disk));
     if !is_known {

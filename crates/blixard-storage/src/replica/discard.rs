@@ -1,4 +1,4 @@
-//! Gives dropped replicas and stray folders to the trash.
+//! Moves dropped replicas to the trash, and also strays: folders that the cluster state does not know.
 
 use std::io;
 use std::sync::Arc;
@@ -13,12 +13,13 @@ use tokio::runtime::Handle;
 
 use crate::context::Context;
 
-/// Time in which the node of a disk has to answer, before a replica counts as its last copy within reach.
+/// Time limit for the node that has the disk itself to answer. After it, a replica counts as the last reachable copy.
 const ORIGINAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which the folders are compared with the state.
 const STRAYS_EVERY: Duration = Duration::from_secs(10);
 
-/// Returns true if a replica has a point, or is in an unavailable pool. A damaged journal leaves it none. It blocks.
+/// Returns true if a replica has a point, or is in an unavailable pool. A replica with a damaged journal counts as
+/// having no point. It blocks.
 fn may_have_point(context: &Context, disk: DiskId) -> bool {
     let files = &context.files;
     files.check_readable(&[disk]).is_err() || matches!(files.copy_of(disk), Ok(Some(_)))
@@ -98,8 +99,8 @@ pub(crate) async fn delete(
 fn discard_replica(context: &Context, runtime: &Handle, disk: DiskId) -> io::Result<()> {
     context.driver.migrator().abandon(&disk.to_string())?;
 
-    // A crash may have left a point in a journal. Until that is applied, the replica has no point, and the trash would
-    // delete it like a part of a first copy.
+    // A crash may have left a point in a journal. Until the journal is applied, the replica may have no point, and the
+    // trash would delete it like an incomplete first copy.
     let recovered = context.files.recover(&[disk], &|other, stamp| {
         let base = context.base_of(runtime, other, stamp)?;
         if base.is_none() && other == disk {
@@ -111,7 +112,7 @@ fn discard_replica(context: &Context, runtime: &Handle, disk: DiskId) -> io::Res
         Ok(()) => TrashReason::Dropped,
         Err(error) => {
             tracing::warn!(%disk, %error, "cannot apply the last point of a dropped replica");
-            // The trash keeps such a folder although it has no point.
+            // With the reason `Forgotten`, the trash keeps the folder although it has no point.
             TrashReason::Forgotten
         }
     };

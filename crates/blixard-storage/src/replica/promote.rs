@@ -16,7 +16,8 @@ use crate::context::Context;
 use crate::failure::driver_error;
 use crate::replica_files::{self, Record};
 
-/// Failed attempts after which the status of a VM shows the reason. The first ones may wait for an earlier guest.
+/// Failed attempts after which the status of a VM shows the reason. The first attempts may fail only because an earlier
+/// guest has not ended yet.
 const QUIET_FAILURES: u32 = 5;
 
 /// Makes one attempt at a promotion, after `failures` failed attempts.
@@ -84,7 +85,8 @@ pub(crate) async fn promote(
     Ok(Some((report, point.mark)))
 }
 
-/// Gives a container the image of the copy that it continues from. Its present image may be lost with its node.
+/// Reports the image on which the promoted copy of a container is based, so that the container uses that image. The
+/// present image of the container may have been lost with its node.
 async fn report_image(context: &Arc<Context>, vm: VmId, work: PointId) -> io::Result<()> {
     let found = context.blocking(move |context| image_of_copy(context, vm, work));
     let Some(image) = found.await? else {
@@ -145,7 +147,7 @@ fn keep_listed_snapshots(context: &Context, vm: VmId) -> io::Result<Vec<PointId>
     Ok(fates.listed)
 }
 
-/// Returns the launch of a VM if a disk is that VM's own disk, and none for a volume.
+/// Returns `launch` if `disk` is the own disk of that VM, and `None` if it is a volume.
 fn launch_with_own_disk(launch: Option<&Launch>, disk: DiskId) -> Option<&Launch> {
     launch.filter(|launch| launch.vm == disk.to_string())
 }
@@ -218,7 +220,8 @@ fn promote_disks(
     Ok(plan.point)
 }
 
-/// Gives a replica the stamp with which it becomes the disk.
+/// Gives a replica the stamp with which it becomes the disk. A replica that has gone back to older content since it was
+/// chosen keeps its stamp, so that the disk counts as outdated.
 fn begin_branch(
     context: &Context,
     disk: DiskId,
@@ -272,7 +275,8 @@ fn take_from_trash(
         point.login = owner.login;
     }
 
-    // The first disk goes last, so that each attempt gives all disks the same point.
+    // The point is derived from the first disk that is still in the trash. That disk moves last, so that a retry
+    // derives the same point for the remaining disks.
     for (item, folder) in items.iter().rev() {
         context.files.discard(item.disk, TrashReason::Dropped)?;
         let found = context.files.stamps_in(folder)?;
@@ -282,11 +286,13 @@ fn take_from_trash(
         {
             context.files.set_point_in(folder, Some(point))?;
         } else {
-            // The disk then counts as outdated, so no guest starts on it until a user has chosen again.
+            // The entry has gone back to older content since the user chose it. The disk will count as outdated, so no
+            // guest starts on it until a user has chosen again.
             context.files.set_point_of_old_copy(folder, point)?;
         }
 
-        // The folder of the placement just before has the snapshots that the VM has made since the entry.
+        // If the VM's folder here is from the previous placement, it has the snapshots that were made after the disk
+        // went to the trash. The restored disk takes them over.
         let mut keeps_snapshots = false;
         if let Some(launch) = launch_with_own_disk(launch, item.disk) {
             let present = context.folder_of(item.disk.owning_vm())?;

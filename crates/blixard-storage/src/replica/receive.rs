@@ -25,7 +25,8 @@ use crate::wire::client::Session;
 use crate::wire::flow::Incoming;
 use crate::wire::{self, ChunkHash, Held, Request, StampedPoint};
 
-/// Wait after each MiB of a whole copy while the node fetches an urgent image. A longer one could end the point.
+/// Pause after each MiB of a full copy while the node fetches an urgent image. A longer pause could make the transfer
+/// of the point fail.
 const YIELD_FOR: Duration = Duration::from_secs(1);
 
 /// Point that has arrived, and is not durable yet.
@@ -43,7 +44,7 @@ pub(super) struct Received {
 struct IncomingDisk {
     file: StoredDisk,
     has_point: bool,
-    /// True if the source has got its hashes.
+    /// True if the request tells the source the hashes of this disk's chunks.
     has_hashes: bool,
     /// Stamp of the content that the disk has now.
     overwritten: Option<Stamp>,
@@ -51,7 +52,9 @@ struct IncomingDisk {
     target: Option<Stamp>,
 }
 
-/// Gets a point. Returns none if the source has no record of the changes, so that the disks must be compared.
+/// Fetches a point from the source. With `compares`, the request has the hashes of the replica's chunks, and the source
+/// sends only chunks that differ. Returns `None` if the source has no record of the changes: the caller must then retry
+/// with `compares`.
 pub(super) async fn receive(
     context: &Arc<Context>,
     source: &ReplicaSource,
@@ -71,7 +74,8 @@ impl Received {
         self.point
     }
 
-    /// Makes the point durable, and applies it. `promised_bytes` counts the space that all such work needs now.
+    /// Makes the point durable, and applies it. `promised_bytes` is shared by concurrent flushes. It sums the space
+    /// that they need, so that two flushes do not count on the same free space.
     pub(super) async fn flush(
         self,
         context: &Arc<Context>,
@@ -113,7 +117,7 @@ fn receive_point(
     let ids = group.disk_ids();
     let base_of = |disk, stamp: Option<&Stamp>| context.base_of(&session.link.runtime, disk, stamp);
     if files.recover(&ids, &base_of).is_err() {
-        // The group's node answers, so it can replace what a damaged journal had.
+        // The source is reachable, so it can send the content of a damaged journal again.
         files.give_up_damaged_journals(&ids)?;
         files.recover(&ids, &base_of)?;
     }
@@ -179,7 +183,8 @@ fn image_of(state: &State, group: DiskId) -> Option<ImageId> {
     Some(state.vm_with_disk(group)?.image())
 }
 
-/// Checks that a point lies on the image for which the replica has described its content.
+/// Checks that the incoming point is based on the VM's present image, and that this is still `described`: the VM's
+/// image when the replica described its content.
 fn check_image(
     state: &State,
     group: DiskId,
@@ -208,8 +213,8 @@ fn is_diverged(
     })
 }
 
-/// Moves the disks to the trash that have writes which no other copy is known to have. Fails then, so that the next
-/// attempt makes new files.
+/// Moves the disks of a replica to the trash if they have writes that no other copy is known to have. Returns an error
+/// in that case, so that the next attempt creates new files.
 fn set_aside_if_diverged(
     context: &Context,
     group: DiskId,
@@ -238,7 +243,7 @@ fn set_aside_if_diverged(
     for disk in held.iter().map(Stamp::disk) {
         let reason = match context.files.stored_copy(disk)? {
             Some(_) => TrashReason::Dropped,
-            // The trash keeps such a folder although it has no point.
+            // With the reason `Forgotten`, the trash keeps the folder although it has no point.
             None => TrashReason::Forgotten,
         };
         context.files.discard(disk, reason)?;
@@ -268,6 +273,7 @@ fn describe(
 
     let copy = files.stored_copy(disk.id)?;
     let has_point = copy.is_some();
+    // A replica that has lost its stamp keeps the noted stamp, which shows that its data has gone back.
     if !has_point && !files.stamps(disk.id)?.has_lost_its_stamp() {
         files.remove_point(disk.id)?;
     }
@@ -340,7 +346,8 @@ fn write_directly(
     let target = disk.target.as_ref();
     let has_file = target.is_some_and(|target| files.has_content(target.disk()));
 
-    // An existing file gets its mark before the first write. A new file gets it once the driver has created the file.
+    // An existing file is marked as incomplete before the first write. A new file is marked once the driver has created
+    // it.
     if has_file && let Some(target) = target {
         files.begin_change(target)?;
     }
@@ -352,8 +359,8 @@ fn write_directly(
     Ok(())
 }
 
-/// Writes the frames of a point. Returns the bytes by which the journal may let the files grow, or none if the source
-/// needs hashes.
+/// Writes the frames of a point. Returns the bytes by which the journal may let the files grow. Returns `None` if the
+/// source sends a whole disk in place of its changes: the caller must ask again, with hashes.
 fn write_frames(
     context: &Context,
     incoming: &mut Incoming,
@@ -361,7 +368,7 @@ fn write_frames(
     journal: &mut dyn Write,
     progress: &Progress,
 ) -> io::Result<Option<u64>> {
-    // The journal gets each frame as it has arrived.
+    // Keeps the encoded bytes of the last frame, so that the journal stores them without encoding them again.
     let frame = RefCell::new(Vec::new());
     let mut next = || {
         let mut frame = frame.borrow_mut();

@@ -28,22 +28,23 @@ const REFRESH_EVERY: Duration = Duration::from_millis(500);
 /// A replica has fallen behind when it is older than twice the RPO and this time, which covers a restart of a node.
 const BEHIND_MARGIN_MS: u64 = 10_000;
 
-/// Points of a replica whose instants the source remembers. The news of a point may arrive after the next has begun.
+/// Number of sent points whose times the source remembers for each replica. A replica's confirmation of one point may
+/// arrive after the next point has begun.
 const SENT_POINTS_MAX: usize = 2;
 
-/// State of one replica. Its times are those since the boot, so that no change of the clock affects them.
+/// State of one replica. Its times are this host's uptime, so that no change of the wall clock affects them.
 struct Receiver {
     news: News,
     /// The last points that this node has sent, each with its instant.
     sent: VecDeque<(PointMark, u64)>,
-    /// Instant of the replica's point, if this node has just sent that point.
+    /// Time at which the replica's point was taken. `None` if that point was not in `sent`.
     point_ms: Option<u64>,
-    /// A time, and the age that the replica had then.
+    /// A time, and the age that the replica had then, both in milliseconds. The present age is computed from them.
     last_age: Option<(u64, u64)>,
-    /// Last time at which the first copy made progress, or at which this node began to wait for the replica.
+    /// Time of the last news that reported no failure, or at which this node began to track the replica.
     heard_ms: u64,
     progress: Option<Progress>,
-    /// Held while a point for it is read.
+    /// Held while a point is read for this replica, so that only one is read at a time.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -74,7 +75,7 @@ impl Receiver {
         self.point_ms = sent.map(|(_, ms)| *ms);
         self.last_age = Some(match self.point_ms {
             Some(ms) => (ms, 0),
-            // Only the time of day describes a point from before the start of this node.
+            // The point is not in `sent`, as after a restart of this node, so only the wall clock gives its age.
             None => (now_ms(), clock::now().since_ms(point.at)),
         });
     }
@@ -115,7 +116,7 @@ impl Listed {
     }
 }
 
-/// Returns a group of this node, if the other node has to keep a replica of it.
+/// Returns the group `id` if it is on this node and the node `asking` has to keep a replica of it. Fails otherwise.
 pub(super) fn served_group(
     state: &State,
     id: DiskId,
@@ -170,7 +171,7 @@ impl Receivers {
         self.with(group, node, |receiver| receiver.progress = progress);
     }
 
-    /// Records what a replica has told.
+    /// Records the news that a replica has sent.
     pub(crate) fn note(&self, group: DiskId, node: NodeId, news: News) -> io::Result<()> {
         let Context { raft, me, .. } = &*self.context;
         raft.read(|state| served_group(state, group, *me, node))?;
@@ -188,7 +189,7 @@ impl Receivers {
         Ok(())
     }
 
-    /// Returns true if the replica of a VM has last told that it has a snapshot.
+    /// Returns true if the last news from the replica of a VM lists this snapshot.
     pub(crate) fn has_snapshot(&self, vm: VmId, node: NodeId, snapshot: PointId) -> bool {
         let known = self.known();
         let Some(receiver) = known.get(&(DiskId::of_vm(vm), node)) else {
@@ -296,7 +297,7 @@ impl Receivers {
         let context = &self.context;
         let started_ms = now_ms();
         loop {
-            // The watches of all groups wake their thread together.
+            // The sleep ends at a full second, so that the watches of all groups share one wake-up of their thread.
             tokio::time::sleep(WATCH_EVERY - Duration::from_secs(1) + tasks::until_next_second())
                 .await;
             let Some(listed) = context.raft.read(|state| Listed::of(state, group)) else {
@@ -330,6 +331,7 @@ impl Receivers {
             let silent_ms = now_ms().saturating_sub(receiver.heard_ms);
             let age_ms = receiver.age_ms(listed.version).unwrap_or(silent_ms);
             if !replica.is_behind() {
+                // A watch that has just begun, as after a restart, first gives the replica time to catch up.
                 let watched_ms = now_ms().saturating_sub(watched_since_ms);
                 return age_ms.min(watched_ms) > 2 * rpo_ms + BEHIND_MARGIN_MS;
             }

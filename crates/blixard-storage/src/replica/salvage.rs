@@ -24,7 +24,8 @@ use crate::ids::random_id;
 const STAMPS_WAIT_MAX: Duration = Duration::from_secs(10);
 const STAMPS_POLL: Duration = Duration::from_millis(100);
 
-/// Deals with the files that a failover has left, after this number of failed attempts.
+/// Makes one attempt to save and demote the disks that a failover has left on this node, after `failures` failed
+/// attempts.
 pub(crate) async fn salvage(
     context: &Arc<Context>,
     id: PointId,
@@ -110,7 +111,8 @@ fn facts_of(context: &Context, id: PointId, salvage: &Salvage) -> io::Result<Sal
     let is_saved = salvage.saved.is_some();
     let stamps = stamps_of(context, salvage)?;
     let disk = DiskId::of_vm(vm);
-    // The snapshot moves with the VM's folder, which may move in either direction between two reads.
+    // The snapshot moves with the VM's folder, which may become a replica or the reverse between two reads. So the VM's
+    // own store is read both before and after that of the replica.
     let own = context.snapshots_of(vm)?;
     let stores = [own.clone(), context.snapshots_in_replica(disk)?, own];
 
@@ -123,7 +125,7 @@ fn facts_of(context: &Context, id: PointId, salvage: &Salvage) -> io::Result<Sal
     }
     Ok(SalvageFacts {
         snapshot,
-        // A snapshot may wait for days, and the list of all VMs is expensive.
+        // A saved snapshot may wait for days to be collected, and `folder_of` is expensive because it lists all VMs.
         folder: if is_saved {
             None
         } else {
@@ -230,7 +232,7 @@ async fn save(
                 Ok(PointManifest::new(point, random_id()?, subject))
             });
             if written.is_err() {
-                // What remains takes only space.
+                // Errors of the cleanup are ignored: leftovers only take space.
                 let _ = store
                     .delete(&[id])
                     .and_then(|()| store.free_space(&Progress::new(|| Ok(()))));

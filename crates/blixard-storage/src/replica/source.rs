@@ -29,7 +29,7 @@ pub(crate) struct WantedPoint {
     pub(crate) held: BTreeMap<DiskId, Held>,
 }
 
-/// A point that may be read.
+/// A point that has passed all checks, with everything that is needed to read it.
 struct Planned {
     group: DiskGroup,
     launch: Option<Launch>,
@@ -74,7 +74,8 @@ pub(crate) async fn send_objects(
     .await?
 }
 
-/// Returns the folder with the snapshots of a VM, for one of its replicas, or for its node after a failover from here.
+/// Returns the folder with the snapshots of a VM. Fails unless `asking` keeps a replica of the VM, or is the VM's new
+/// node and collects the snapshots that a failover has left here.
 fn folder_for(context: &Context, state: &State, vm: VmId, asking: NodeId) -> io::Result<PathBuf> {
     let own = context.vms.join(vm.to_string());
     let disk = DiskId::of_vm(vm);
@@ -105,7 +106,7 @@ pub(crate) async fn send_point(
 ) -> io::Result<()> {
     let group = wanted.group;
     let node = asker.node;
-    // No other node may make this one remember a replica.
+    // This check precedes `turn`, which would create an entry for any node that asks.
     if let Err(error) = context
         .raft
         .read(|state| served_group(state, group, context.me, node))
@@ -135,7 +136,7 @@ pub(crate) async fn send_point(
             let read = read_point(context, &mut planned, &progress, &mut outgoing, &mut is_cut);
             receivers.set_progress(group, node, None);
 
-            // After a frame that was sent in part, the last frame could be taken for content.
+            // After a frame that was sent in part, the replica could take the end frame for the rest of that frame.
             if is_cut {
                 return read;
             }
@@ -206,7 +207,8 @@ async fn plan_point(
     })
 }
 
-/// Returns the progress of a point. It ends the point when other work needs disks that no guest has open.
+/// Returns the `Progress` of a point. Its check aborts the point when other work needs disks that no guest has open, or
+/// when free space runs low.
 fn interruptible_progress(context: &Arc<Context>, planned: &Planned) -> Progress {
     let context = context.clone();
     let id = planned.group.id;
@@ -219,7 +221,8 @@ fn interruptible_progress(context: &Arc<Context>, planned: &Planned) -> Progress
         let is_wanted_at_rest = version.is_some() && {
             let locks = context.runner.locks();
             let has_job = vm.is_some_and(|vm| locks.is_wanted(DiskLock::Job(vm)));
-            // A volume that a VM of this node gets is no longer a group.
+            // A volume that is attached to a VM of this node stops being a group of its own, so its version becomes
+            // `None`.
             let present_version = context
                 .raft
                 .read(|state| state.version_at_rest(&state.disk_group(id)?));
@@ -277,7 +280,8 @@ fn read_point(
     )
     .map_err(driver_error)?;
 
-    // A rotation changes the state before it removes an authority from the guest.
+    // A rotation of the login authority changes the state before it removes the old authority from the guest. So if the
+    // state is unchanged, the disks that were read still trust the authority that the point names.
     let present = context.raft.read(|state| login_of(state, &planned.group));
     if present.map(|login| login.trusted) != planned.info.login.map(|login| login.trusted) {
         return Err(io::Error::other(

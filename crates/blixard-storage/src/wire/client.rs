@@ -35,7 +35,7 @@ impl Peers {
         }
     }
 
-    /// Sends a request, and returns its one message of an answer.
+    /// Sends a request whose answer is a single message, and returns that message.
     pub(crate) async fn ask<T: DeserializeOwned>(
         &self,
         node: NodeId,
@@ -74,14 +74,15 @@ impl Peers {
             };
             match tokio::time::timeout_at(deadline, repeated).await {
                 Ok(next) => answer = next,
-                // The last error tells more than the end of the time.
+                // The last error is more useful than a timeout error.
                 Err(_) => break,
             }
         }
         answer
     }
 
-    /// Connects to a node, for long answers. `progress` ends their waits.
+    /// Connects to a node, for requests with long answers. A wait for an answer is aborted when the check of `progress`
+    /// fails.
     pub(crate) async fn session(&self, node: NodeId, progress: Progress) -> io::Result<Session> {
         let (peer, connection) = self.connect(node).await?;
         let link = self.link(peer, progress);

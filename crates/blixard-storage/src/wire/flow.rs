@@ -1,10 +1,10 @@
 //! Carries long answers of the protocol for replicas.
 //!
-//! The side that answers sends only as many bytes as the other has granted. So the other can always read what arrives,
-//! even while its disk is slow: an unread stream endangers its whole connection.
+//! The sender sends only as many bytes as the receiver has granted. So the receiver can always read what arrives into
+//! memory, even while its disk is slow. An unread stream could end the whole connection.
 //!
-//! The window of one stream does not fill a distant path with losses, and the transport bears no larger one. So the
-//! bytes alternate between several streams, the channels.
+//! The flow control window of one QUIC stream is too small to fill a long path with losses, and the transport does not
+//! support a larger window. So the bytes alternate between several streams, the channels.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -27,21 +27,24 @@ use super::{Request, counted, lost};
 
 /// Bytes that may be sent before the first grant. They all take the stream of the request.
 const CREDIT_BYTES_FIRST: u64 = 256 << 10;
-/// Bounds for the bytes that may be granted and not yet read. In between, they are what was read in some round trips:
-/// a guest that migrates stays paused until the queue is empty.
+/// Bounds for the window: the bytes that may be granted and not yet read. Within the bounds, the window is what was
+/// read in `WINDOW_ROUND_TRIPS` round trips. It is no larger because a migrating guest stays paused until these bytes
+/// are read.
 const WINDOW_BYTES_MIN: u64 = 1 << 20;
 const WINDOW_BYTES_MAX: u64 = 8 << 20;
 const WINDOW_ROUND_TRIPS: u32 = 6;
 const WINDOW_TIME_MIN: Duration = Duration::from_millis(50);
 const CHANNELS: usize = 6;
-/// Bytes in a row on one channel. They are also the most for which the rate limits are asked, and the least that are granted.
+/// Consecutive bytes on one channel. This is also the largest write, and the number of bytes that the receiver reads
+/// before it sends the next grant.
 const STEP_BYTES: usize = 64 << 10;
-/// Time for which the other side may make no progress. A guest's writes take extra space while its point is read.
+/// Longest wait for a peer that makes no progress. It is limited because a guest's writes take extra space while its
+/// point is read.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
 /// Interval at which a waiting thread checks whether it has to give up.
 const CHECK_EVERY: Duration = Duration::from_millis(100);
 
-/// Means of a blocking thread to wait for a peer.
+/// Everything that a blocking thread needs to wait for a peer.
 #[derive(Clone)]
 pub(crate) struct Link {
     pub(crate) runtime: Handle,
@@ -52,7 +55,7 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    /// Waits for a future, unless the work has to end or the time is over.
+    /// Blocks on a future. Fails when the check of `progress` fails, or after `STALL_TIMEOUT`.
     pub(crate) fn wait<T>(&self, future: impl Future<Output = T>) -> io::Result<T> {
         let deadline = Instant::now() + STALL_TIMEOUT;
         let mut future = std::pin::pin!(future);
@@ -72,7 +75,7 @@ impl Link {
     }
 }
 
-/// Returns the channel of the byte at a position, and the number of bytes that it takes from there on.
+/// Returns the channel of the byte at a position, and the number of bytes from there until the channel may change.
 fn channel_at(position: u64) -> (usize, usize) {
     let step = position / STEP_BYTES as u64;
     let within = position % STEP_BYTES as u64;
@@ -86,7 +89,8 @@ fn channel_at(position: u64) -> (usize, usize) {
 
 type ChannelOffers = BTreeMap<u64, mpsc::Sender<(usize, SendStream)>>;
 
-/// Passes the channels of one connection to the answers in progress, by the index of their first stream.
+/// Passes the channels that a peer opens on one connection to the answers in progress. An answer is identified by the
+/// index of the stream of its request.
 #[derive(Clone, Default)]
 pub(crate) struct Channels(Arc<Mutex<ChannelOffers>>);
 
@@ -216,7 +220,8 @@ struct Channel {
 }
 
 impl Channel {
-    /// `credit` has the bytes that the other side may still send. They limit the queue.
+    /// `credit` counts the bytes that the sender may still send on all channels. It bounds the queue: more bytes are an
+    /// error.
     fn new(link: &Link, mut recv: RecvStream, credit: Arc<AtomicU64>) -> Self {
         let (queue, arrived) = mpsc::unbounded_channel();
         let receive = async move {
@@ -267,8 +272,8 @@ impl Window {
         }
     }
 
-    /// Returns the grant for bytes that were read. The window at most doubles with each round trip, so that a short answer
-    /// keeps a rate limit too.
+    /// Returns the bytes to grant after `read_bytes` were read. A grant is at most twice what was read, so the window
+    /// at most doubles in a round trip. A large first grant would let a short answer bypass the rate limit.
     fn grant(&mut self, read_bytes: u64, now: Instant) -> u64 {
         if now - self.since >= self.period {
             self.since = now;
@@ -321,6 +326,7 @@ impl Incoming {
         }
     }
 
+    /// Grants the sender further bytes. The first call also opens the other channels.
     fn grant(&mut self) -> io::Result<()> {
         for number in self.channels.len()..CHANNELS {
             let request = counted(&serde_json::to_vec(&Request::Channel {

@@ -17,7 +17,7 @@ use blixard_transport::{Connection, RecvStream, SendStream};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-/// Length of a message. The longest has the hashes of 4 TiB.
+/// Maximum length of a message. The longest is a request with the chunk hashes of 4 TiB.
 const MESSAGE_BYTES_MAX: u64 = 192 << 20;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -37,7 +37,8 @@ pub(crate) enum Request {
     Status { group: DiskId },
     /// Asks a replica to get its next point now. The answer is `null`.
     Refresh { group: DiskId },
-    /// Offers this stream as a further channel for the answer on the stream with an index. It has no answer of its own.
+    /// Offers this stream as channel `number` for the answer on the stream with the index `of`. It has no answer of its
+    /// own.
     Channel { of: u64, number: usize },
     /// Asks a VM's node for the hardware of its guest, and for its round trips to other nodes.
     Hardware { vm: VmId },
@@ -97,7 +98,8 @@ pub(crate) struct Asker {
 pub(crate) struct Held {
     /// Mark of its complete point.
     pub(crate) mark: Option<PointMark>,
-    /// Hashes of all chunks that differ from the image, by their numbers, if the mark may be of no use.
+    /// Hashes of all chunks that differ from the image, by chunk number. They are sent only if the source may be unable
+    /// to tell the changes since `mark`.
     pub(crate) hashes: Option<Vec<(u64, ChunkHash)>>,
     /// Stamp of that content.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -157,7 +159,7 @@ pub(crate) struct News {
 pub struct Status {
     /// The point of the node's own replica.
     pub point: Option<PointInfo>,
-    /// Its age, which no clock of day affects. After a reboot of its host, the age is unknown.
+    /// Age of that point, measured by uptime and not by the wall clock. `None` after a reboot of the node's host.
     #[serde(default)]
     pub(crate) age_ms: Option<u64>,
     /// The replicas, if the node has the group itself.
