@@ -26,6 +26,7 @@ fn ticks_in(stat: &str) -> Option<HostTicks> {
         .map(|column| column.parse().ok())
         .collect::<Option<_>>()?;
     let all = ticks.iter().sum::<u64>();
+    // The columns `idle` and `iowait`.
     let idle = ticks.get(3)? + ticks.get(4)?;
     Some(HostTicks {
         busy: all - idle,
@@ -142,7 +143,8 @@ pub(super) struct ProcessUse {
 
 pub(super) fn process_use(pid: u32) -> Option<ProcessUse> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // The fields follow the command's name, which may contain any character. proc(5) gives the first the number 3.
+    // The fields follow the command's name, which may contain any character. In proc(5), the first of them is field 3.
+    // Fields 14, 15 and 24 are `utime`, `stime` and `rss`.
     let fields: Vec<&str> = stat.rsplit(')').next()?.split_whitespace().collect();
     let field = |number: usize| fields.get(number - 3)?.parse::<u64>().ok();
     let cpu_ticks = field(14)? + field(15)?;

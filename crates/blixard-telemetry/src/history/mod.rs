@@ -41,7 +41,7 @@ const SAMPLES_MAX: u32 = 360;
 pub struct History {
     folder: Arc<Path>,
     recorded: watch::Sender<()>,
-    /// Alive while the metrics are being recorded.
+    /// Sources of the metrics. The reference can be upgraded only while `record` runs.
     measured: Arc<Mutex<Weak<Measured>>>,
     /// Counters of the step before the last one, so that a rate covers at least one step.
     baselines: Arc<Mutex<usage::Baselines>>,
@@ -177,7 +177,7 @@ impl History {
     /// Writes each sample to the file of its name. `vms` has all VMs of this host, if the driver could list them.
     fn store(&self, samples: &[(&str, SampleView)], vms: Option<&[ObservedVm]>) -> io::Result<()> {
         std::fs::create_dir_all(&self.folder)?;
-        // This also closes a folder that release 0.2.0 has left open to all users.
+        // This also restricts a folder that release 0.2.0 has left readable for all users.
         std::fs::set_permissions(&self.folder, std::fs::Permissions::from_mode(0o700))?;
         if let Some(vms) = vms {
             self.remove_others(vms)?;
@@ -282,7 +282,7 @@ fn traffic_between(earlier: &Counters, now: &Counters, vm: VmId) -> Option<Traff
     let now = now.guests.get(&vm)?;
     // Without earlier counters, the total may be that of many steps: a router keeps them while its node restarts.
     let earlier = earlier.guests.get(&vm)?;
-    // The counters begin at 0 with each new tap.
+    // The counters begin at 0 with each new tap device. If a counter has fallen, this step has no value.
     Some(Traffic {
         sent_bytes: now.sent_bytes.checked_sub(earlier.sent_bytes)?,
         received_bytes: now.received_bytes.checked_sub(earlier.received_bytes)?,

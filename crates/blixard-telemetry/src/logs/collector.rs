@@ -66,7 +66,8 @@ impl Sender {
         }
     }
 
-    /// Posts a body to the first URL that the collector knows, and tries that one first from then on.
+    /// Posts a body to the first URL, and to the second if the collector does not know the first path. A URL that works
+    /// is tried first from then on.
     async fn post(&mut self, body: Bytes) -> anyhow::Result<Vec<u8>> {
         let config = self.config.clone();
         let headers = blixard_runtime::tasks::blocking(move || headers(&config)).await??;

@@ -7,7 +7,7 @@ use anyhow::{Context, bail, ensure};
 use reqwest::Url;
 use serde::{Deserialize, Serialize};
 
-/// Sizes of the log in MiB. Each file of the smallest log takes the longest line.
+/// Allowed sizes of the log in MiB. Even at the smallest size, the longest line fits into one segment file.
 const SIZES_MIB: RangeInclusive<u64> = 2..=1 << 20;
 
 const SYSLOG_PORT: u16 = 514;
@@ -24,7 +24,7 @@ pub struct LogsConfig {
     pub authorization_file: Option<PathBuf>,
     /// File with further headers for Loki or OTLP, one a line.
     pub headers_file: Option<PathBuf>,
-    /// Unit of systemd that runs the node. With one, the log also has what the journal says about the node.
+    /// systemd unit that runs the node. If it is set, the log also has journald's entries about the node.
     pub unit: Option<String>,
 }
 
@@ -63,7 +63,8 @@ impl LogsConfig {
             _ => ("", text.as_str()),
         };
 
-        // Settings appear in output and bug reports. A password with `/` makes the URL invalid.
+        // The URL must have no credentials, because settings appear in output and bug reports. A password with `/`
+        // makes the URL invalid, so an invalid URL is checked for `@` too.
         let url = Url::parse(rest).ok().filter(Url::has_host);
         let has_secret = match &url {
             Some(url) => url.authority().contains('@'),

@@ -1,4 +1,5 @@
-//! Copies the lines of guests' consoles into the log. A console has no times, so each line gets that at which it is read.
+//! Copies the lines of guests' consoles into the log. A console has no timestamps, so each line gets the time at which
+//! it is read.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +20,8 @@ use super::{Logs, VM_FIELD};
 const READ_WAIT_MIN: Duration = Duration::from_millis(250);
 /// Wait for a quiet console whose file has no watch, for example beyond the kernel's limit.
 const UNWATCHED_WAIT: Duration = Duration::from_secs(2);
-/// Wait for a quiet console whose file has a watch. The writer may have left that file just before the watch began.
+/// Wait for a quiet console whose file has a watch. Such a console is still polled, because the writer may have moved
+/// on to another file just before the watch began.
 const WATCHED_WAIT: Duration = Duration::from_secs(300);
 /// Lines that a guest may write at once, which is enough for a boot, and the lines per second that it may write after
 /// that. Without a limit, one guest would displace the lines of all others.
@@ -45,7 +47,7 @@ struct Console {
     refilled_at: Instant,
     /// Bytes that were skipped since the last stored line.
     skipped_bytes: u64,
-    /// Watch of the log's file, until that changes.
+    /// One-shot inotify watch of the console's file. It ends at the next change of the file.
     watch: Option<WatchId>,
     /// Time of the next read; `None` when the VM has ended and its console has been read.
     due: Option<Instant>,
@@ -123,7 +125,7 @@ impl Console {
         self.due = (has_output || self.may_write()).then(|| now + wait);
     }
 
-    /// Stores the complete lines of some output, and of a VM that has ended also the rest.
+    /// Stores the complete lines of some output. If the VM has ended, also stores a last line without a line end.
     fn store(&mut self, output: &[u8], id: &str, queue: &Queue) {
         let is_last = self.has_ended() && output.len() < READ_BYTES_MAX;
         for line in output.split_inclusive(|byte| *byte == b'\n') {
@@ -235,7 +237,8 @@ impl Logs {
             });
             let now = Instant::now();
             if consoles.values().any(|console| console.is_due(now)) {
-                // A user has few instances of inotify, so a node without VMs takes none.
+                // The kernel allows each user only few inotify instances, so one is created only when a console is
+                // read.
                 files = files.or_else(|| FileWatch::new().ok().map(Arc::new));
                 let files = files.clone();
                 let driver = driver.clone();
@@ -264,7 +267,7 @@ impl Logs {
                     due = due.into_iter().chain([saved_at + SAVE_EVERY]).min();
                 }
             }
-            // The pause limits the rounds while the cluster changes without pause.
+            // Limits the rate of this loop while the cluster state changes continuously.
             tasks::pause(READ_WAIT_MIN, consoles.len()).await;
             let changed_files = OptionFuture::from(files.as_deref().map(FileWatch::changed));
             let timer = OptionFuture::from(due.map(|due| tokio::time::sleep_until(due.into())));

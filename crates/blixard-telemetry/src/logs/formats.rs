@@ -30,7 +30,8 @@ fn text(line: &LogLine) -> String {
 }
 
 fn nanoseconds(line: &LogLine) -> String {
-    // The microseconds of the number keep the order of lines of one millisecond.
+    // A line's number is usually its time in microseconds, raised to be unique. As a timestamp, it keeps the order of
+    // lines within one millisecond.
     let micros = if line.number / 1000 == line.at.0 {
         line.number
     } else {

@@ -23,7 +23,8 @@ const RETRY_WAIT_MIN: Duration = Duration::from_secs(2);
 const RETRY_WAIT_MAX: Duration = Duration::from_secs(60);
 /// Time for which lines are retried after status 500 of OTLP. OTLP calls it final, but proxies send it too.
 const INTERNAL_ERROR_MAX: Duration = Duration::from_secs(5 * 60);
-/// Text of the line about a refusal. If that line alone is refused, no further one follows.
+/// Message of the warning about refused lines. The warning is forwarded too, so a refusal of only such warnings is not
+/// logged: that would loop.
 const REFUSED: &str = "the collector of the log refused some lines as invalid; skipping them";
 
 struct Forwarder {
@@ -38,7 +39,8 @@ struct Forwarder {
 }
 
 impl Forwarder {
-    /// Sends the next lines. Returns the number after which the following ones begin, and true if there are none yet.
+    /// Sends the next lines. Returns the line number after which to continue, and true if no further lines are stored
+    /// yet.
     async fn send_next(&mut self, logs: &Logs, filter: &Filter) -> anyhow::Result<(u64, bool)> {
         let page = logs
             .page(self.node, filter.clone())
@@ -122,7 +124,8 @@ fn status_of(error: &anyhow::Error) -> Option<StatusCode> {
 }
 
 impl Logs {
-    /// Forwards all lines that the configured collector has not got yet, and then new ones. Returns if there is none.
+    /// Forwards all lines that the configured collector has not got yet, and then new ones. Returns at once if no
+    /// collector is configured.
     pub async fn forward(self, node: NodeId, config: LogsConfig) {
         let Ok(Some(collector)) = config.collector() else {
             return;

@@ -28,7 +28,8 @@ const MINUTE: Duration = Duration::from_secs(60);
 /// Waits before journalctl is started again.
 const RETRY_WAITS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(600));
 
-/// Returns the matches of journalctl. Those before a `+` must all hold, except those of one field, of which one must.
+/// Returns the match arguments for journalctl. `+` separates alternatives. Within an alternative, matches of different
+/// fields are combined with AND, and matches of the same field with OR.
 fn matches(unit: &str) -> Vec<String> {
     let user = nix::unistd::getuid();
     let text = format!(
@@ -55,6 +56,7 @@ fn line_of(entry: &Value) -> Option<LogLine> {
         .split(' ')
         .next()
         .is_some_and(|word| humantime::parse_rfc3339(word).is_ok());
+    // Output with a timestamp is the node's own log, as text or JSON, which `capture.rs` has stored already.
     if is_output && (begins_with_time || message.starts_with("{\"timestamp\":")) {
         return None;
     }
@@ -62,7 +64,7 @@ fn line_of(entry: &Value) -> Option<LogLine> {
         .as_str()
         .and_then(|priority| priority.parse::<u8>().ok())
     {
-        // All output has the same priority.
+        // journald gives all output of a process the same priority, so errors are recognized by their text.
         _ if is_output && (message.starts_with("error: ") || message.contains("panicked at")) => {
             LogLevel::Error
         }
@@ -110,7 +112,7 @@ impl Logs {
             let Err(error) = self.read_journal(&unit, cursor.as_deref(), &path).await;
             let has_worked = started.elapsed() > MINUTE || read_cursor(&path).await != cursor;
             failures = if has_worked { 1 } else { failures + 1 };
-            // The first failure may be the stop of the whole unit.
+            // Only the second failure in a row is logged: the first may mean that systemd is stopping the whole unit.
             if failures == 2 {
                 let error = format!("{error:#}");
                 tracing::warn!(

@@ -74,6 +74,7 @@ pub(super) fn page(folder: &Path, filter: &Filter, newest: u64) -> io::Result<(V
         level,
         ..
     } = filter.search;
+    // No line has a number below its time in microseconds, so `since` gives a lower bound for the numbers.
     let mut next =
         after.max(since.map_or(0, |since| since.0.saturating_mul(1000).saturating_sub(1)));
     if next >= newest {

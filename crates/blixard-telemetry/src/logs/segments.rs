@@ -13,7 +13,7 @@ const LINE_START: &[u8] = b"{\"number\":";
 const SEGMENTS: u64 = 16;
 /// Longest line that is read. The writer's lines are shorter.
 const LINE_BYTES_MAX: u64 = 128 << 10;
-/// Size of a range below which a search reads all lines.
+/// The binary search in `seek` stops at a range of this size. The reader then reads line by line.
 const SEARCH_BYTES_MIN: u64 = 4096;
 
 /// Returns the first number and the path of each segment, oldest first.
@@ -191,7 +191,8 @@ impl Appender {
 
     fn begin_segment(&self, first: u64) -> io::Result<File> {
         fs::create_dir_all(&self.folder)?;
-        // Counts bytes and not segments, because the limit may have been another one.
+        // Deletes the oldest segments. Counts bytes and not segments, because older segments may have been written
+        // under another size limit.
         let mut bytes = self.segment_bytes;
         for (_, path) in list(&self.folder)?.into_iter().rev() {
             bytes += fs::metadata(&path)?.len();

@@ -12,8 +12,8 @@ const CHECK_EVERY: Duration = Duration::from_secs(10);
 const FREE_PERCENT_MIN: u64 = 5;
 const FREE_MIB_MIN: u64 = 10 << 10;
 
-/// Returns true if a disk is nearly full. A disk that was full needs twice the space, so that it is not reported again
-/// and again.
+/// Returns true if a disk is nearly full. A disk that was full stays so until twice the limit is free, so that it is
+/// not reported again and again.
 fn is_full(free_mib: u64, size_mib: u64, was_full: bool) -> bool {
     let limit_mib = (size_mib * FREE_PERCENT_MIN)
         .div_ceil(100)

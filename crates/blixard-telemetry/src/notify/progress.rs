@@ -15,8 +15,8 @@ const RETRY_WAIT_MIN: Duration = Duration::from_secs(2);
 const RETRY_WAIT_MAX: Duration = Duration::from_secs(120);
 /// Time for which [`Retry::Briefly`] retries: longer than a service takes to restart.
 const REFUSED_MAX: Duration = Duration::from_secs(5 * 60);
-/// Time for which an address may fail while others of its recipient work: longer than greylisting takes. It limits
-/// what a new leader repeats to those others.
+/// Time for which an address is retried while other addresses of its recipient work. It is longer than greylisting
+/// takes. It is limited because a new leader sends the other addresses everything again that this address has not got.
 const BEHIND_MAX: Duration = Duration::from_secs(3600);
 
 /// State of the deliveries to one recipient.

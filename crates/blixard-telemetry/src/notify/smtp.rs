@@ -49,7 +49,8 @@ pub(super) struct Server {
     pub(super) encryption: Encryption,
     /// User and password.
     pub(super) login: Option<(String, String)>,
-    /// True if the password had escapes, which may have been meant as they were typed.
+    /// True if the password had percent escapes. The user may have meant them literally, so a failed login gives a
+    /// hint.
     pub(super) has_escaped_password: bool,
     /// Name in `EHLO`. Without one, it is that of this host.
     pub(super) client_name: Option<String>,
@@ -71,7 +72,8 @@ impl Server {
             .unwrap_or_default();
         let results = self.session(&name, from, to, content);
 
-        // Strict servers refuse a name that is not in the DNS, but must accept an address.
+        // Strict servers refuse an `EHLO` name that is not in the DNS, but must accept an IP address, which the default
+        // `ClientId` is.
 
         if self.client_name.is_none() && results.iter().all(refuses_name) {
             return self.session(&ClientId::default(), from, to, content);
@@ -111,7 +113,9 @@ impl Server {
             .map_err(|error| self.failure("prepare TLS", &error))?;
         let wrapper = tls.as_ref().filter(|_| self.encryption == Encryption::Tls);
 
-        // The library has one limit for connecting and for the greeting. The short one reports a blocked port soon.
+        // lettre has one time limit for connecting and for the greeting. The first attempt uses the short limit, to
+        // report a blocked port soon. If the server has accepted the connection but not greeted, a second attempt waits
+        // longer.
         let connect = |limit| {
             SmtpConnection::connect((&*self.host, self.port), Some(limit), name, wrapper, None)
         };
