@@ -14,14 +14,16 @@ use blixard_runtime::clock;
 
 /// Code that closes a connection without access.
 pub const REFUSED: u32 = 403;
-/// Longest time without a look at the clock while a grant is going to end. The clock may be set meanwhile.
+/// Longest sleep while a grant is due to expire. It is limited because the wall clock may be changed meanwhile.
 const CLOCK_CHECK_MS: u64 = 10_000;
-/// Longest delay of a refusal by a lookup. A learner of 1,000 members gets its entries about once a second.
+/// Longest time for which a `KeyLookup` delays a refusal. In a cluster of 1,000 members, a Raft learner gets new
+/// entries about once a second.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Most lookups that the owner of the list has not received yet. Further keys are refused without one.
 const LOOKUPS_QUEUED_MAX: usize = 256;
 
-/// Request to update the list for a key that it is about to refuse. The handshake waits until this value is dropped.
+/// Request to update the access list for a key that the list is about to refuse. The handshake waits until this value
+/// is dropped.
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct KeyLookup {
@@ -113,7 +115,8 @@ impl AccessList {
         };
         drop(keys);
 
-        // A notification wakes every open connection. A new key has none, and an unknown key must not cause that work.
+        // A notification wakes every open connection, so it is sent only if the grants of a known key have changed. A
+        // new key has no open connections, and an unknown key must not be able to cause that work.
         if earlier.is_some_and(|earlier| earlier != grants) {
             self.changes.send_modify(|changes| *changes += 1);
         }
@@ -287,7 +290,8 @@ impl AccessList {
                 if !has.include(&had) {
                     return "the role of this client key was lowered, or has expired";
                 }
-                // The last grant has ended since the check above, which now gives the reason.
+                // The last grant has expired since the call of `refuse` above. The next round of the loop returns the
+                // reason.
                 if has.highest().is_none() {
                     continue;
                 }

@@ -24,7 +24,8 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Longest wait between two dials, and so the longest delay until this side finds a peer that is back.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// Age up to which a connection may already lead to the new process of a restarted peer, and carry its requests.
+/// A connection younger than this may already lead to the new process of a restarted peer. It is closed only if it
+/// stays silent.
 const FRESH: Duration = Duration::from_secs(1);
 
 /// Interval of the checks for unused connections. A connection ends when it was unused from one check to the next.
@@ -77,7 +78,8 @@ struct Slot {
 /// Each peer and protocol has its own lock.
 type SharedSlot = Arc<tokio::sync::Mutex<Slot>>;
 
-/// Ends the connection of a slot once nobody has asked for it, sent data on it, or held it, for the time `every`.
+/// Ends the connection of a slot when no caller has asked for it or sent data on it for the time `every`, unless a
+/// caller still holds it.
 async fn end_when_unused(slot: Weak<tokio::sync::Mutex<Slot>>, every: Duration) {
     let mut before = None;
     while let Some(shared) = slot.upgrade() {
@@ -108,10 +110,12 @@ async fn end_when_unused(slot: Weak<tokio::sync::Mutex<Slot>>, every: Duration) 
 /// empties it every few seconds. While that queue is full, iroh sends through no other relay either.
 #[derive(Debug, Default)]
 struct PeerDials {
+    /// True if the peer did not answer the last dial.
     is_silent: AtomicBool,
     /// Locked during a dial to a silent peer.
     peer_backoff: tokio::sync::Mutex<PeerBackoff>,
-    /// Result of the last dial if it failed. The slots cannot tell: those of a dead peer are locked for the next dial.
+    /// Result of the last dial if it failed. The slots have it too, but those of a dead peer are locked for the next
+    /// dial.
     last_failure: Mutex<Option<DialFailure>>,
 }
 
@@ -185,6 +189,7 @@ impl PeerDials {
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Connections {
+    /// Incarnation of each peer: the random number of its last known process.
     incarnations: Arc<Mutex<HashMap<EndpointId, u64>>>,
     /// Number of the process before the last known one, for each peer.
     replaced: Arc<Mutex<HashMap<EndpointId, u64>>>,

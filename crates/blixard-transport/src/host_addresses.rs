@@ -11,7 +11,8 @@ use parking_lot::Mutex;
 use super::is_private;
 use super::path::devices_with_router;
 
-/// Longest delay until a changed address is noticed that the endpoint does not list.
+/// Longest time for which the interfaces are cached. It matters for changes of addresses that the endpoint does not
+/// list.
 const READ_EVERY: Duration = Duration::from_secs(5);
 
 /// Addresses of this host, each with true if its interface leads to a router.

@@ -114,7 +114,8 @@ pub struct TransportConfig {
 #[derive(Debug, Clone)]
 pub struct Transport {
     inner: Arc<Inner>,
-    // Declared after `inner`, so that it is dropped when the endpoint is dropped.
+    // `Hold` counts these references. Declared after `inner`, so that the count reaches 0 only after `inner` is
+    // dropped.
     held: Arc<()>,
 }
 

@@ -128,8 +128,8 @@ impl Shared {
         host_addresses::usable(found, self.endpoint.bound_sockets(), &outside, &interfaces)
     }
 
-    /// Own addresses, and the port that a router keeps open. Members that see this endpoint there see no port that a
-    /// NAT has chosen.
+    /// Returns this host's addresses, and the address that a router has mapped for it. A report of one of these says
+    /// nothing about the ports that a NAT chooses.
     fn known_addresses(&self) -> Vec<SocketAddr> {
         self.own_addresses()
             .into_iter()

@@ -151,6 +151,7 @@ pub(super) fn devices_with_router() -> HashSet<String> {
     let mut devices = HashSet::new();
     for line in texts.iter().flat_map(|text| text.lines()) {
         let words: Vec<&str> = line.split_whitespace().collect();
+        // An IPv4 route has 11 columns, and an IPv6 route has 10.
         let (device, router) = match words.len() {
             11 => (words[0], words[2]),
             10 => (words[9], words[4]),

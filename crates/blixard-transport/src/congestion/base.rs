@@ -1,19 +1,22 @@
 //! The round trip of a path without a queue, and the longest one that a sender accepts.
 //!
-//! The base is the shortest round trip that the path has had. It must not rise with the queues of Blixard's own
-//! senders, on this host or another: each rise would allow a longer queue, and so the next rise. All of them keep the
-//! round trip around their target. So a path that has missed its target for long has a new route, or shares its link
-//! with another program. Only then does the base rise.
+//! The base is the shortest round trip that the path has had. The target is the base plus the accepted queueing delay.
+//!
+//! The base must not rise with the queues of Blixard's own senders, on this host or another: each rise would allow a
+//! longer queue, and so cause the next rise. All these senders keep the round trip around their target. So a path that
+//! has missed its target for long has a new route, or shares its link with another program. Only then does the base
+//! rise.
 
 use std::time::{Duration, Instant};
 
 /// Queueing delay that a sender accepts. Shorter delays also come from busy processors and radio links.
 const DELAY: Duration = Duration::from_millis(20);
-/// Time without a round trip within the target after which the base rises. It has two drains.
+/// Time without a round trip within the target after which the base rises. It spans two regular drains (`drains.rs`).
 const PATIENCE: Duration = Duration::from_secs(16);
-/// Time without such a round trip after which senders do all they can to reach the target. It has one drain.
+/// Time without a round trip within the target after which senders stop adding to their window. It spans one regular
+/// drain.
 const OVERDUE: Duration = Duration::from_secs(9);
-/// Divisor of the base. A delay above the result shows a queue.
+/// A delay of more than the base divided by this number shows a queue.
 const QUEUE_DIVISOR: u32 = 4;
 
 #[derive(Debug, Clone, Copy)]
@@ -51,7 +54,8 @@ impl Base {
         }
     }
 
-    /// Returns the longest round trip that a sender accepts. It competes with the queue of another program.
+    /// Returns the longest round trip that a sender accepts. If the base has risen, as by another program's queue, the
+    /// accepted delay is at least half of that rise, so that the sender can compete with that program.
     pub(super) fn target(&self) -> Duration {
         let foreign = self.base - self.shortest;
         self.base + DELAY.max(foreign / 2)

@@ -17,7 +17,8 @@ pub(super) struct Drains {
     origin: Instant,
     /// Reading of the wall clock at the origin.
     origin_unix_ms: AtomicU64,
-    /// The last even and the last odd slot that were asked for. A request must not end the drain that is under way.
+    /// The last even and the last odd slot for which a drain was requested. There are two, so that a request for the
+    /// next slot does not overwrite the drain that is under way.
     asked_slots: [AtomicU64; 2],
 }
 
@@ -44,7 +45,7 @@ impl Drains {
         self.origin_unix_ms.store(at_origin, Ordering::Relaxed);
     }
 
-    /// Has the next slot begin with a drain.
+    /// Requests a drain at the beginning of the next slot.
     pub(super) fn ask(&self, now: Instant) {
         let slot = self.unix_ms(now) / SLOT_MS + 1;
         self.asked_slots[slot as usize % 2].store(slot, Ordering::Relaxed);

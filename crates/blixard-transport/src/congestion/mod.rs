@@ -62,7 +62,7 @@ impl ControllerFactory for Content {
             bulk = Some(Bulk::new(now, DRAINS.clone()));
         }
         if *self == Self::Bulk {
-            // Both ends do this, so the sender finds both uplinks empty.
+            // Both ends of the connection request a drain, so the sender finds both uplinks empty.
             DRAINS.ask(now);
         }
 
@@ -97,7 +97,8 @@ impl Bulk {
     /// Returns true if a queue or losses show that the path limits the rate.
     ///
     /// BBR in noq-proto 1.4 remembers the capacity for only two round trips. After each slower moment it would keep the
-    /// lower rate for seconds, until its next probe. It does not do so when the application is said to be the limit.
+    /// lower rate for seconds, until its next probe. BBR does not lower its estimate while the sender is
+    /// application-limited, so `on_end_acks` claims that unless the path is full.
     fn is_path_full(&self, bbr: &ControllerMetrics) -> bool {
         (self.queue.fills_path() && !empties_queue(bbr)) || self.losses.is_low()
     }
@@ -105,7 +106,8 @@ impl Bulk {
 
 /// Returns true while BBR sends slower than its estimate on purpose, to empty the queue of its own probe.
 fn empties_queue(bbr: &ControllerMetrics) -> bool {
-    // It sends at 99 % of the estimate otherwise, and at 89 % then. The estimate is in bits per second.
+    // BBR paces at 89 % of its estimate while it empties the queue, and at 99 % otherwise, so the threshold is 95 %.
+    // The estimate is in bits per second, and the pacing rate in bytes.
     match (bbr.pacing_rate, bbr.bandwidth_estimate) {
         (Some(bytes), Some(estimate)) => bytes < estimate / 8 / 20 * 19,
         _ => false,
@@ -116,8 +118,10 @@ fn empties_queue(bbr: &ControllerMetrics) -> bool {
 #[derive(Debug)]
 struct AdaptiveController {
     controller: Box<dyn Controller>,
+    /// True once the path has turned out to be short, and `controller` is CUBIC.
     is_near: bool,
     mtu: u16,
+    /// `None` for `Content::Urgent`, which gets no corrections.
     bulk: Option<Bulk>,
 }
 

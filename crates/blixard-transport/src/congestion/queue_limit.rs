@@ -7,8 +7,9 @@
 //! The window grows only while it is used, and at most doubles in a round. Otherwise one moment without a queue would
 //! allow a burst that fills the buffer.
 //!
-//! A transfer that begins on a full link takes the queue for distance. So all paths of the host that see a queue send
-//! much less for a moment (`drains.rs`): when one of them begins to send, and at intervals.
+//! A transfer that begins on a full link mistakes the queueing delay for the base round trip. So all paths of the host
+//! that see a queue send much less for a moment, which is a drain (`drains.rs`). Drains happen when a path begins to
+//! send, and at intervals.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -47,13 +48,14 @@ pub(super) struct QueueLimit {
     limit_bytes: u64,
     /// Bytes of the last round that has changed the limit.
     round_bytes: u64,
+    /// Consecutive rounds without a long queue, up to `CALM_ROUNDS_MAX`. The limit grows faster with this number.
     calm_rounds: u32,
     /// True if the last acknowledged packet has waited in a queue.
     has_queue: bool,
     drains: Arc<Drains>,
     /// True while the host drains.
     is_drain_time: bool,
-    /// True while this path takes part in that.
+    /// True while this path takes part in the drain of the host.
     is_draining: bool,
     /// True after the first round that was not sparse.
     has_been_busy: bool,
@@ -155,7 +157,7 @@ impl QueueLimit {
         }
     }
 
-    /// Takes part in a new drain of the host if the path has a queue, and ends that in time.
+    /// Joins a drain of the host when it begins, if the path has a long queue. Leaves the drain when it ends.
     fn follow_drains(&mut self, now: Instant, round_trip: Duration) {
         let length = (self.base.target() * DRAIN_ROUNDS).clamp(DRAIN_MIN, DRAIN_MAX);
         let is_drain_time = self.drains.has_begun_within(now, length);
@@ -174,7 +176,8 @@ impl QueueLimit {
         if !std::mem::replace(&mut self.has_been_busy, true) {
             self.drains.ask(now);
         }
-        // The room that a drain leaves is taken again after it.
+        // A round that overlaps a drain does not change the limit: the other paths take their share back after the
+        // drain.
         if round.meets_drain {
             return;
         }
@@ -187,12 +190,14 @@ impl QueueLimit {
             CALM_ROUNDS_MAX.min(self.calm_rounds + 1)
         };
         if round.shortest > target {
-            // The bytes of such a round were in flight together.
+            // Even the fastest packet was late. The bytes of the round were in flight together, so scaling them by
+            // target / round trip gives the window that meets the target.
             let fitting = round.bytes as f64 * target.div_duration_f64(round.shortest);
             let step_bytes = STEP_BYTES * u64::from(!self.base.is_overdue(now));
             self.limit_bytes = fitting as u64 + step_bytes;
         } else if last_round_trip <= target {
-            // A change shows one round later, so growth takes half steps.
+            // The effect of a change shows only one round later, so the window grows by the square root of the possible
+            // factor.
             let half_step = target.div_duration_f64(last_round_trip).sqrt();
             let probe = 1.0 + f64::from(self.calm_rounds) / f64::from(CALM_ROUNDS_MAX);
             let grown = self.window() as f64 * half_step.max(probe).min(2.0);

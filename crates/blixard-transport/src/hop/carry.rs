@@ -85,6 +85,7 @@ pub(super) struct End {
     pub(super) open: Arc<RouteGuard>,
     /// The member at the other end.
     from: EndpointId,
+    /// Frames that wait to be sent to the other end.
     going: mpsc::Receiver<Frame>,
     send: SendStream,
     frames: Frames,
@@ -189,6 +190,7 @@ impl Hops {
 
         let mut frames = Frames::new(recv);
         let Some(next) = route.get(place + 1) else {
+            // This node is the far end. An empty frame tells the opener that the route is open.
             send.write_chunk(Frame::empty().bytes().clone()).await?;
             let from = route[0];
             let (open, going) = self.shared.open_routes.open(from, route);

@@ -134,7 +134,8 @@ impl Transport {
         self.inner.hops.shared.limiter.set(mbit);
     }
 
-    /// Returns the members through which packets to another member go now, in order.
+    /// Returns the members through which packets to another member go now, in order. Returns `None` if no route is
+    /// open.
     pub fn between(&self, member: EndpointId) -> Option<Vec<EndpointId>> {
         self.inner.hops.shared.open_routes.through(member)
     }

@@ -241,7 +241,8 @@ struct RouteReceiver {
     arriving: mpsc::Receiver<Arrival>,
     /// Packets that did not fit into the last buffer.
     rest: Option<Arrival>,
-    /// Always empty: this network announces no address, because only the opener of a route can use one.
+    /// Always empty: this network announces no address. An address here works only while a route is open, and
+    /// `Hops::resolve` gives it to iroh then.
     addresses: Watchable<Vec<CustomAddr>>,
 }
 

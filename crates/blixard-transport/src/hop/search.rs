@@ -22,9 +22,9 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 const OTHERS_TIMEOUT: Duration = Duration::from_millis(150);
 
 impl Hops {
-    /// Returns the routes to a member that helpers know, the fastest first. Only when no helper reaches the member
-    /// directly, the helpers ask further members: those that this node does not reach, because the others have
-    /// already answered.
+    /// Returns the routes to a member that helpers know, the fastest first. If no helper reaches the member directly, a
+    /// second round lets the helpers ask other members, up to `further` levels deep. They skip the members in `asked`
+    /// and those that have answered the first round.
     pub(super) async fn find_routes(
         &self,
         endpoint: &Endpoint,

@@ -23,7 +23,9 @@ const ASK_WAIT_MAX: Duration = Duration::from_secs(60);
 pub(super) struct Schedule {
     answer_at: Option<Instant>,
     answered_at: Option<Instant>,
+    /// True if the next answer is an announcement, which is sent a second time.
     repeats: bool,
+    /// Number of recent queries. The wait before the next query doubles with each.
     questions: u32,
     ask_after: Option<Instant>,
     reply_after: Option<Instant>,
