@@ -55,7 +55,7 @@ impl PathTotals {
 /// Quality of a path in the last one to two minutes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Recent {
-    /// Lost packets per thousand sent. None when too few were sent.
+    /// Lost packets per thousand sent. `None` when too few were sent.
     pub lost_permille: Option<u32>,
     /// Bytes sent per second.
     pub sent_bytes_per_s: u64,
@@ -76,9 +76,13 @@ pub(super) struct PathHistory {
 #[derive(Debug)]
 struct PeerPath {
     path: PathKind,
+    /// Time since which the path is of this kind.
     since: UnixMs,
+    /// Start of the current measuring period.
     begun: Instant,
+    /// Totals of the current period.
     now: PathTotals,
+    /// Totals of the previous period. `None` during the first period.
     before: Option<PathTotals>,
 }
 
@@ -198,7 +202,7 @@ fn addresses_text(known: &PathFacts) -> String {
     }
 }
 
-/// Explains in one sentence why the path is not better. None for a direct path.
+/// Explains in one sentence why the path is not better. Returns `None` for a direct path.
 fn why_no_better(path: PathKind, known: &PathFacts) -> Option<String> {
     let reason = match (path, &known.last_failure) {
         (PathKind::Lan | PathKind::DirectV6 | PathKind::DirectV4, _) => return None,
@@ -241,7 +245,7 @@ fn why_no_better(path: PathKind, known: &PathFacts) -> Option<String> {
 }
 
 impl Transport {
-    /// Explains in one sentence why there is no better path to a peer. None for a direct path.
+    /// Explains in one sentence why there is no better path to a peer. Returns `None` for a direct path.
     pub fn why_no_better(&self, peer: EndpointId, path: PathKind) -> Option<String> {
         let id = iroh::EndpointId::from_bytes(&peer.0).ok();
         let info = id

@@ -14,15 +14,15 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) const KEEP_ALIVE: Duration = Duration::from_secs(1);
 /// The same for Raft's connections, which stay open in an idle cluster.
 pub(super) const RAFT_KEEP_ALIVE: Duration = Duration::from_secs(2);
-/// Round trip that a connection for bulk data assumes at first. A lost packet of the handshake is repeated after three
-/// of them; with QUIC's default it would delay the transfer by a second.
+/// Initial round-trip estimate of a connection for bulk data. A lost handshake packet is resent after three times this
+/// estimate. With QUIC's default, such a loss would delay the transfer by a second.
 const BULK_ROUND_TRIP: Duration = Duration::from_millis(100);
 /// Maximum number of open streams on one connection of a member or client.
 pub(super) const STREAMS_MAX: u32 = 1024;
 /// Maximum unread bytes of all streams of one connection: several times the maximum of one stream.
 pub(super) const RECEIVE_BYTES_MAX: u32 = 64 << 20;
 /// Maximum number of open streams on a connection before its key is checked. An unknown peer, whose key is neither a
-/// member's nor a client's, needs one.
+/// member's nor a client's, needs only one stream.
 const UNKNOWN_KEY_STREAMS_MAX: u32 = 4;
 /// Maximum unread bytes on such a connection: more than one request to join.
 const UNKNOWN_KEY_RECEIVE_BYTES_MAX: u32 = 64 << 10;
@@ -33,8 +33,9 @@ const SEND_BYTES_MAX: u64 = 2_500_000;
 
 /// Returns the time without a packet after which a connection leaves a path for another one.
 ///
-/// That must happen well before the connection times out. A second path does not keep it alive meanwhile: noq (1.4)
-/// sends all acknowledgements on the path in use, and a side that gets keep-alive packets on a path sends none there.
+/// The switch must happen well before the connection times out, because a second path does not keep the connection
+/// alive meanwhile. noq (1.4) sends all acknowledgements on the path in use, and a side that receives keep-alive
+/// packets on a path sends no keep-alive packets of its own on that path.
 fn path_timeout(idle_timeout: Duration) -> Duration {
     idle_timeout * 7 / 10
 }
@@ -59,7 +60,7 @@ pub(super) fn common(idle_timeout: Duration, keep_alive: Duration) -> QuicTransp
         .congestion_controller_factory(Arc::new(Content::Urgent))
 }
 
-/// Settings of connections that have no others.
+/// Default settings, for connections whose protocol has no settings of its own.
 pub(super) fn for_requests() -> QuicTransportConfig {
     common(IDLE_TIMEOUT, KEEP_ALIVE)
         .congestion_controller_factory(Arc::new(Content::Requests))
@@ -74,8 +75,8 @@ pub(super) fn for_bulk() -> QuicTransportConfigBuilder {
         .congestion_controller_factory(Arc::new(Content::Bulk))
 }
 
-/// Settings of the side that sends packets of guests. Its window exceeds what the streams of one guest can hold, so that
-/// a flood leaves room for the others.
+/// Settings of the side that sends packets of guests. The send window exceeds what the streams of one guest can hold,
+/// so that a flood from one guest leaves room for the other guests.
 pub(super) fn for_guests() -> QuicTransportConfig {
     for_bulk().send_window(32 << 20).build()
 }

@@ -95,6 +95,7 @@ where
 /// Raises the limits of a connection to what its protocol needs.
 fn raise_limits(connection: &Connection, protocol: Protocol) {
     let receive_bytes_max = match protocol {
+        // These protocols keep the low limits with which every connection starts.
         Protocol::Join
         | Protocol::Login
         | Protocol::Share
@@ -192,7 +193,8 @@ impl Server {
                 incoming = endpoint.accept() => incoming,
             };
             let Some(incoming) = incoming else { break };
-            // QUIC runs a connection on the runtime that accepts it, so the choice comes before the handshake.
+            // QUIC runs a connection on the runtime that accepts it, so the runtime must be chosen before the
+            // handshake.
             match offered(&incoming).filter(|protocol| self.handlers.contains_key(protocol)) {
                 Some(protocol) if protocol.is_bulk() => connections.spawn_on(
                     self.clone().accept(incoming, Some(self.bulk.clone())),
@@ -266,7 +268,8 @@ impl Server {
     }
 }
 
-/// Returns the protocol that the first packet of a connection asks for. It is not authenticated, and grants nothing.
+/// Returns the protocol that the first packet of a connection asks for. That packet is not authenticated, so the result
+/// only selects threads and settings, and grants no access.
 fn offered(incoming: &Incoming) -> Option<Protocol> {
     Protocol::of_alpn(&incoming.decrypt()?.alpns()?.next()?.ok()?)
 }

@@ -12,8 +12,9 @@ use iroh::endpoint::Connection;
 use super::traffic::ConnectionMonitor;
 
 const CHECK_EVERY: Duration = Duration::from_secs(2);
-/// Checks without a packet after which a connection is closed. Together they take longer than QUIC's usual time-out.
-/// They are counted, so that a pause of this process does not count as silence of its peers.
+/// Number of consecutive checks without a new packet after which a connection is closed. Together the checks take
+/// longer than QUIC's usual time-out. Checks are counted instead of time, so that a pause of this process does not
+/// count as silence of its peers.
 const SILENT_CHECKS_MAX: u32 = 3;
 
 /// Closes each connection of an endpoint that falls silent. Never returns.
@@ -32,7 +33,7 @@ struct Silences(HashMap<usize, Silence>);
 
 struct Silence {
     received_packets: u64,
-    /// Number of checks since that number has changed.
+    /// Number of checks since `received_packets` last changed.
     checks: u32,
 }
 

@@ -32,7 +32,9 @@ struct TooSlow;
 pub(super) struct TimedBody {
     inner: Incoming,
     received: u64,
+    /// Total length of the completed waits for data.
     waited: Duration,
+    /// Start of the current wait for data, if there is one.
     waiting: Option<Instant>,
     timer: Pin<Box<Sleep>>,
 }
@@ -104,7 +106,8 @@ pub(crate) struct TimedSend {
     timer: Option<Pin<Box<Sleep>>>,
     /// Completes when the reader has stopped reading, or the connection has ended.
     left: Pin<Box<Stopped>>,
-    /// True when the answer has begun. Before that, a handler is at work, which is not interrupted.
+    /// True once the response has begun. Until then the handler is still working, and a reader that leaves must not
+    /// interrupt the handler.
     has_begun: bool,
 }
 
@@ -120,8 +123,9 @@ impl TimedSend {
         }
     }
 
-    /// Lifts the limits for a tunnel. Its reader may pause for any time, and bytes that its guest does not read must not
-    /// block the other tunnels of the connection.
+    /// Turns this stream into that of a tunnel. Removes the time limit, because the reader of a tunnel may pause for
+    /// any time. Also raises the receive window of the connection, so that bytes which one guest does not read do not
+    /// block the other tunnels.
     pub(super) fn into_tunnel(self) -> SendStream {
         self.connection.set_receive_window(RECEIVE_BYTES_MAX.into());
         self.inner
@@ -160,8 +164,8 @@ impl AsyncWrite for TimedSend {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // An answer that waits for new data writes nothing, so no write fails when the reader has left. But hyper
-        // flushes the stream each time before it waits.
+        // A streaming response that waits for new data writes nothing, so no failed write reveals that the reader has
+        // left. But hyper flushes the stream before each wait, so the flush checks for that.
         if self.has_begun && self.left.as_mut().poll(cx).is_ready() {
             return Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::BrokenPipe,

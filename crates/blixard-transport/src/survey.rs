@@ -25,7 +25,7 @@ pub struct Survey {
     pub has_many_ports: bool,
     /// Port that a router keeps open for this host.
     pub mapping: PortMapping,
-    /// True when UDP packets reach relays and are answered. None without relays, or before the first test.
+    /// True when UDP packets reach relays and are answered. `None` without an HTTPS relay, or before the first test.
     pub udp_to_relays: Option<bool>,
     /// Relays through which others may reach this host.
     pub relays: Vec<RelaySeen>,

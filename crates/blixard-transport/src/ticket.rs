@@ -16,7 +16,7 @@ use super::{PeerAddress, SecretKey};
 const FORMAT: u8 = 1;
 /// Length of the checksum, which detects mistyped tickets.
 const CHECKSUM_BYTES: usize = 4;
-/// Maximum length of a ticket: more than one with 16 nodes of 16 addresses each needs.
+/// Maximum length of a ticket. It is enough for 16 nodes with 16 addresses each.
 const TICKET_CHARS_MAX: usize = 32 << 10;
 /// Purpose of a ticket. Each has its own prefix, so that people and programs recognize it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,8 +32,9 @@ pub enum TicketKind {
 }
 
 impl TicketKind {
-    /// All kinds, the longest prefixes first, because the other prefixes begin with that of a cluster ticket. The
-    /// encoded version follows the prefix. Its first character continues no other prefix.
+    /// All kinds, in the order in which their prefixes are tried. `Cluster` is last, because its prefix begins all
+    /// other prefixes. A cluster ticket is never mistaken for another kind: the encoded version follows its prefix, and
+    /// no longer prefix continues with the first character of that encoding.
     const ALL: [Self; 4] = [Self::Share, Self::Document, Self::Key, Self::Cluster];
 
     fn prefix(self) -> &'static str {
@@ -108,8 +109,8 @@ impl TicketKind {
     }
 }
 
-/// Undoes what mail, chat and editors do to a ticket. None of the removed characters occurs in one, and the checksum
-/// shows whether the result is right.
+/// Undoes what mail, chat and editors do to a ticket. No valid ticket contains any of the removed characters, and the
+/// checksum shows whether the result is right.
 fn as_written(text: &str) -> String {
     text.replace(is_added_in_transit, "")
         .trim_end_matches(['.', ',', ';'])

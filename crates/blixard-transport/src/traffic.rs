@@ -51,7 +51,7 @@ pub struct PeerTraffic {
     pub received_bytes: u64,
 }
 
-/// Open connections that were accepted. Cheap to clone.
+/// Tracks the open connections, both dialled and accepted. Cheap to clone.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ConnectionMonitor {
     peers: Arc<Mutex<Peers>>,
@@ -63,7 +63,7 @@ pub(super) struct ConnectionMonitor {
 struct Peers {
     /// Time of the last opened connection with each peer, and its connections. Some of them may have ended.
     by_key: HashMap<EndpointId, (Instant, Vec<(Protocol, WeakConnectionHandle)>)>,
-    /// Number of peers after those without a connection were last dropped.
+    /// Size of `by_key` after its last cleanup. The next cleanup runs when the size has doubled.
     kept: usize,
 }
 
@@ -78,7 +78,8 @@ impl ConnectionMonitor {
         self.peers.lock()
     }
 
-    /// Records a connection after its handshake. Drops the peers without one whenever their number has doubled.
+    /// Records a connection after its handshake. Whenever the number of recorded peers has doubled, forgets the peers
+    /// that have no open or recent connection.
     pub(super) fn opened(&self, connection: &Connection) {
         let Some(protocol) = Protocol::of_alpn(connection.alpn()) else {
             return;
@@ -123,7 +124,7 @@ impl ConnectionMonitor {
     /// All open connections.
     pub(super) fn all(&self) -> Vec<(Protocol, Connection)> {
         let mut all = Vec::new();
-        // The handle of an ended connection still holds memory.
+        // Also drop the handles of ended connections, because such a handle still holds memory.
         for (_, open) in self.peers().by_key.values_mut() {
             open.retain(|(protocol, handle)| {
                 let Some(connection) = if_open(handle) else {
@@ -136,8 +137,9 @@ impl ConnectionMonitor {
         all
     }
 
-    /// Closes the connections with a peer if none of them has the path that iroh (1.4.1) has selected for it. iroh sends
-    /// each dial only along that path, which may lead to an earlier address, and keeps it while any connection is open.
+    /// Closes the connections with a peer if none of them has the path that iroh (1.4.1) has selected for that peer.
+    /// iroh sends each new dial only along the selected path, which may lead to an old address of the peer. iroh keeps
+    /// that selection as long as any connection to the peer is open.
     pub(super) fn close_if_misrouted(&self, peer: EndpointId) {
         let open = self.with(peer);
         if !open
@@ -227,6 +229,7 @@ impl Transport {
             let peer_traffic = traffic.peers.entry(peer).or_insert(nothing);
             let carried = connection.stats();
             let round_trip = selected.map(|path| path.rtt());
+            // `PathKind` sorts the best kind first.
             peer_traffic.path = peer_traffic.path.min(kind);
             peer_traffic.round_trip = peer_traffic.round_trip.into_iter().chain(round_trip).min();
             peer_traffic.sent_bytes = peer_traffic.sent_bytes.saturating_add(carried.udp_tx.bytes);

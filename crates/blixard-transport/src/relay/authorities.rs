@@ -18,7 +18,7 @@ pub(crate) fn authorities() -> CaTlsConfig {
     }))
 }
 
-/// Passes each check to iroh's verifier, which it creates at the first one.
+/// Passes each check to iroh's verifier, which is created only at the first check.
 #[derive(Debug)]
 struct LateVerifier {
     provider: Arc<CryptoProvider>,

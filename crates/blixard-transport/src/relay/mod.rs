@@ -25,7 +25,8 @@ use proxy::Proxy;
 pub use server::RelayPort as Door;
 pub use server::{Certificate, RelayPort, listen, serve};
 
-/// Time without an answer after which the home relay is replaced. Connections through it end two seconds later.
+/// Time without an answer after which the home relay is replaced. That is two seconds less than the idle time-out of
+/// the connections through the relay.
 const HOME_TIMEOUT: Duration = Duration::from_secs(3);
 /// Time for which a silent home relay is not used again, if there are others.
 const PAUSE: Duration = Duration::from_secs(60);
@@ -58,7 +59,7 @@ pub fn pass(secret: &SecretHash) -> String {
 /// The relays that an endpoint chooses from.
 #[derive(Debug, Default)]
 pub(super) struct Relays {
-    /// Proxy for connections to relays. None when relays are disabled.
+    /// Proxy for connections to relays. `None` when relays are disabled.
     proxy: Option<Proxy>,
     selection: Mutex<RelaySelection>,
 }
@@ -71,7 +72,7 @@ struct RelaySelection {
     passes: BTreeMap<RelayUrl, String>,
     /// Relays that did not answer, and the time until which they are not used.
     paused: BTreeMap<RelayUrl, Instant>,
-    /// The home relay while it does not answer, and the time since then.
+    /// The home relay while it does not answer, and the time at which its silence began.
     silent: Option<(RelayUrl, Instant)>,
     /// Last home relay that answered.
     answered: Option<RelayUrl>,
@@ -109,6 +110,7 @@ impl RelaySelection {
         wanted.extend(self.passes.keys().cloned());
         self.paused
             .retain(|relay, until| *until > now && wanted.contains(relay));
+        // Pause a silent home relay so that iroh chooses another, but only if another relay is left to choose.
         if let Some((home, since)) = &self.silent
             && now.duration_since(*since) >= HOME_TIMEOUT
             && wanted
@@ -165,7 +167,7 @@ impl Relays {
         })
     }
 
-    /// URL of the proxy through which the endpoint connects to relays. None when relays are disabled.
+    /// URL of the proxy through which the endpoint connects to relays. `None` when relays are disabled.
     pub(super) fn proxy_url(&self) -> Option<&str> {
         self.proxy.as_ref().map(|proxy| proxy.url.as_str())
     }
@@ -174,9 +176,9 @@ impl Relays {
         self.selection.lock()
     }
 
-    /// Returns the relays at which a peer may be when its own relay does not reach it: it may have changed to another
-    /// one. While the home relay of this endpoint answers, only that one is returned, because the others may be gone
-    /// as well.
+    /// Returns the relays at which to look for a peer that is not at its known relay, because the peer may have
+    /// switched relays. While the home relay of this endpoint answers, only the home relay is returned, because the
+    /// other relays may be gone as well.
     pub(super) fn alternatives(&self) -> BTreeSet<RelayUrl> {
         let selection = self.selection();
         if let Some(home) = &selection.answered

@@ -26,8 +26,8 @@ use tower::ServiceExt;
 
 /// Time limit for dialling one address of a relay. iroh gives up after ten seconds in total.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(8);
-/// Time limit for waiting for a relay. iroh has given up by then, and a longer wait would take a connection from
-/// others.
+/// Time limit for waiting for a relay. iroh has given up by then, and a longer wait would only occupy one of the
+/// limited connections of the proxy.
 const WAIT_MAX: Duration = Duration::from_secs(12);
 /// Wait between a refusal and the next dial.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -115,7 +115,7 @@ async fn serve(listener: TcpListener, expected: Arc<str>) {
 }
 
 fn is_allowed(headers: &HeaderMap, expected: &str) -> bool {
-    // Comparing hashes takes a time that does not depend on the password.
+    // Hashes are compared, so that the time of the comparison reveals nothing about the password.
     let given = headers
         .get(PROXY_AUTHORIZATION)
         .map(|given| blake3::hash(given.as_bytes()));
@@ -173,8 +173,8 @@ async fn join<P: Send + 'static>(
         };
         let (mut from_caller, mut to_caller) = tokio::io::split(TokioIo::new(caller));
         let (mut from_relay, mut to_relay) = stream.split();
-        // Close both directions when one ends. Neither side closes only one, and the other would stay open if the
-        // relay's host is lost.
+        // Close both directions when one direction ends. Neither iroh nor a relay half-closes a connection, and the
+        // remaining direction would stay open if the relay's host is lost.
         tokio::select! {
             biased;
             _ = tokio::io::copy(&mut from_relay, &mut to_caller) => {}

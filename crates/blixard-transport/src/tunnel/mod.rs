@@ -4,8 +4,9 @@
 //! program ── Socket ── client ── Stream ── node ── Stream ── the VM's node ── Socket ── QEMU
 //! ```
 //!
-//! Each hop runs [`carry`]. It passes a regular end on, and nothing else does: a [`Socket`] or [`Stream`] that is dropped
-//! before its shutdown is reset. So a tunnel that is cut anywhere, even by the death of a process, never looks complete.
+//! Each hop runs [`carry`]. Only `carry` passes a regular end of the stream on to the next hop: a [`Socket`] or
+//! [`Stream`] that is dropped before its shutdown is reset. So a tunnel that is cut anywhere, even by the death of a
+//! process, never looks complete.
 
 mod pool;
 mod socket;
@@ -29,11 +30,12 @@ pub(crate) use stream::{Halves, RawStream};
 
 /// Buffer for each direction.
 const BUFFER_BYTES: usize = 32 << 10;
-/// Time between the last bytes and a reset, which discards unread bytes. Servers often say why they close a connection.
+/// Time that the client gets to read the guest's last bytes before a reset discards them. Servers often say why they
+/// close a connection.
 const LAST_BYTES_TIME: Duration = Duration::from_millis(500);
-/// Longest time for the remaining bytes of an end that accepts no more.
+/// After a write to one side has failed: longest time for which the bytes from that side are still passed on.
 const DRAIN_TIME: Duration = Duration::from_secs(2);
-/// The same for an end that has only stopped reading. It may have sent a complete message to a slow reader.
+/// The same for a side that has only stopped reading. That side may have sent a complete message to a slow reader.
 const DRAIN_TIME_AFTER_LEAVING: Duration = Duration::from_secs(30);
 
 /// Failure of a tunnel, by the side on which it began.
@@ -69,7 +71,9 @@ impl Progress {
 
 #[derive(Debug, Default)]
 struct Direction {
+    /// Set when the source has sent its first byte.
     has_bytes: OnceLock<()>,
+    /// Cancelled when the regular end of the source has been passed on to the target.
     ended: CancellationToken,
     /// Set when a write to the source of this direction has failed. A socket reports a reset only once, so its next read
     /// looks like a regular end.
@@ -79,13 +83,14 @@ struct Direction {
 /// Failure of one direction.
 enum Failed {
     Source(io::Error),
-    /// The target has failed. Its own bytes get this time to pass in the other direction.
+    /// The target has failed. The opposite direction gets this much time to deliver what the target has already sent.
     Target(io::Error, Duration),
 }
 
 /// Copies bytes both ways until both directions have ended. A slow reader slows its sender down, for any time.
 ///
-/// `check_end` runs when the guest's bytes end. Its error says that this was no regular end.
+/// `check_end` runs when the guest's bytes end. If it returns an error, that end counts as a failure of the guest's
+/// side.
 ///
 /// # Errors
 /// When a side fails. The caller then drops both, which resets them.
@@ -133,7 +138,8 @@ pub async fn carry(
     result.map(drop)
 }
 
-/// Names the side that has failed.
+/// Attributes the failure of one direction to the client or the guest. After a failure of the target, first waits a
+/// limited time for the opposite direction to end.
 async fn blame(
     passed: Result<(), Failed>,
     opposite: &Direction,
@@ -164,7 +170,7 @@ async fn pass(
         let len = tokio::select! {
             biased;
             len = source.read(&mut buffer) => len.map_err(Failed::Source)?,
-            // A guest without a network never closes its side.
+            // Do not wait only for the source to end: a guest without a network never closes its side.
             error = reader_left(target) => return Err(Failed::Target(error, DRAIN_TIME_AFTER_LEAVING)),
         };
         if len == 0 {
@@ -182,7 +188,8 @@ async fn pass(
         return Err(Failed::Source(io::ErrorKind::ConnectionReset.into()));
     }
     check_end.await.map_err(Failed::Source)?;
-    // This fails only if the target is closed, which the other direction reports unless it has ended regularly.
+    // The shutdown fails only if the target is closed. The opposite direction reports that, unless it has already ended
+    // regularly.
     let _ = target.shutdown().await;
     direction.ended.cancel();
     Ok(())

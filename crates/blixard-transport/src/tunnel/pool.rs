@@ -1,7 +1,8 @@
 //! Connections for tunnels, apart from those for requests.
 //!
-//! A reader that pauses can end its whole connection: QUIC limits the number of unread packets. So each tunnel gets a
-//! connection of its own. A node accepts few connections of one key, so further tunnels share them.
+//! A reader that pauses can end its whole connection, because QUIC limits the number of unread packets. So each tunnel
+//! gets a connection of its own, up to a limit. A node accepts only a few connections from one key, so tunnels beyond
+//! the limit share connections.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -38,7 +39,8 @@ impl std::ops::Deref for PooledConnection {
 }
 
 impl Pool {
-    /// Returns a new slot, or the one with the fewest tunnels.
+    /// Returns a new slot, or at the limit the slot with the fewest tunnels. Each tunnel holds one strong reference to
+    /// its slot.
     fn choose(&self, peer: EndpointId, protocol: Protocol) -> Arc<Slot> {
         let is_usable = |slot: Arc<Slot>| {
             slot.get()

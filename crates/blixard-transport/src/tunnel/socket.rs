@@ -21,9 +21,11 @@ impl Socket {
     /// # Errors
     /// When the descriptor is no socket.
     pub fn new(socket: OwnedFd) -> io::Result<Self> {
-        // Reads, writes and shutdowns are the same system calls for every stream socket.
+        // `UnixStream` also works for a TCP socket: reads, writes and shutdowns are the same system calls for every
+        // stream socket.
         let socket = std::os::unix::net::UnixStream::from(socket);
         socket.set_nonblocking(true)?;
+        // With a linger time of zero, closing a TCP socket sends a reset. `poll_shutdown` undoes this.
         SockRef::from(&socket).set_linger(Some(Duration::ZERO))?;
         UnixStream::from_std(socket).map(Self)
     }

@@ -1,7 +1,8 @@
 //! The QUIC stream of a tunnel, and the reasons that its reset carries.
 //!
-//! A reset discards unread bytes, and these may include the head of the answer. So a node ends a stream that has carried
-//! nothing yet regularly, and gives the reason as the code with which it stops the client's direction.
+//! A reset discards unread bytes, and these may include the head of the HTTP response. So a node does not reset a
+//! stream that has carried no payload yet. Instead, the node ends its own direction regularly, and sends the reason as
+//! the code with which it stops the client's direction (STOP_SENDING).
 
 use std::io;
 use std::pin::Pin;
@@ -73,7 +74,7 @@ pub(crate) type Halves = Join<RecvStream, TimedSend>;
 pub(crate) struct RawStream {
     recv: RecvStream,
     send: SendStream,
-    /// Completes when the reader has left, or has received the whole stream. It is true in the first case.
+    /// Completes with true when the reader has left, and with false when the reader has received the whole stream.
     stopped: Fuse<BoxFuture<'static, bool>>,
     has_reader_left: bool,
     reset_on_drop: Option<Cut>,
@@ -120,7 +121,8 @@ impl Drop for RawStream {
             self.connection.take(),
             tokio::runtime::Handle::try_current(),
         ) {
-            // A connection closes with its last handle, and drops what it has not delivered.
+            // A connection closes with its last handle, and discards undelivered bytes. So keep the handle until the
+            // reader has received the whole stream, or has left.
             runtime.spawn(self.send.stopped().map(move |_| drop(connection)));
         }
     }
@@ -178,6 +180,8 @@ enum Inner {
 impl Stream {
     /// Takes the stream of an upgraded request or answer.
     pub fn new(upgraded: Upgraded) -> Self {
+        // hyper hides the type of the stream. It is a `RawStream` on the side that has dialled, `Halves` on the side
+        // that serves, and neither for a request within this process.
         let served = |upgraded: Upgraded| {
             let parts = upgraded.downcast::<TokioIo<Halves>>()?;
             let (recv, send) = parts.io.into_inner().into_inner();
@@ -236,6 +240,8 @@ impl AsyncRead for Stream {
                 let room = buffer.remaining();
                 ready!(Pin::new(&mut *raw).poll_read(cx, buffer))?;
                 raw.is_unused = false;
+                // A read of no bytes is the end of the stream. If the other end has also stopped this direction with
+                // the code of a `Cut`, the end is not regular: see the comment of this module.
                 if room > 0
                     && buffer.remaining() == room
                     && let Some(Ok(Some(code))) = raw.send.stopped().now_or_never()
