@@ -117,7 +117,7 @@ impl Terms {
             .and_then(|Ttl(ttl)| ttl)
             .map(|ttl| ttl.as_secs().max(1));
         if request.project.is_none() && request.ttl_s.is_none() {
-            // Nodes of all releases have this request.
+            // Without a project and a time limit, use the older request, which nodes of all releases understand.
             return Ok(client
                 .grant_client(key, &GrantClient { role, name })
                 .await?);
@@ -213,7 +213,7 @@ pub(super) async fn grant(node: &NodeAddress, client: &Client, grant: Grant) -> 
     )
 }
 
-/// Creates a key, grants it a role, and prints it. Only the output ever has its secret half.
+/// Creates a key, grants it a role, and prints it. The secret key is stored nowhere, and appears only in the output.
 async fn create(
     node: &NodeAddress,
     client: &Client,

@@ -99,7 +99,8 @@ impl Drop for SocketFile<'_> {
 }
 
 async fn on_socket(client: &Client, path: &Path) -> anyhow::Result<()> {
-    // A file of any other kind refuses a connection too, and would count as left behind.
+    // Connecting to a file that is not a socket is refused too. Without this check, the code below would remove such a
+    // file as a stale socket.
     if let Ok(metadata) = path.symlink_metadata()
         && !metadata.file_type().is_socket()
     {

@@ -150,7 +150,7 @@ async fn add(client: &Client, device: NewDevice) -> anyhow::Result<()> {
     device.output.show(&view, |_| text, |_| vec![name])
 }
 
-/// Describes what a guest gets.
+/// Describes what a guest gets: the device, and the other PCI devices of its IOMMU group.
 fn selection_of(view: &DeviceView) -> String {
     let definition = &view.definition;
     let mut others = view.group.clone();
@@ -182,7 +182,8 @@ fn address_of(found: &FoundDeviceView) -> String {
     }
 }
 
-/// Lists the devices of a host. The obstacles follow the table as footnotes, because most devices share one.
+/// Lists the devices of a host. The reasons why devices are unusable follow the table as footnotes, because most
+/// devices have the same reason.
 fn found_table(devices: &[FoundDeviceView]) -> String {
     let mut table = Table::new(&[
         "BUS",

@@ -77,7 +77,7 @@ pub(super) async fn run(client: &Client, args: ExportDisk) -> anyhow::Result<()>
     let mut written = vec![file.clone()];
     for (kind, content) in firmware {
         let path = firmware_path(&file, kind);
-        // The state of a TPM has the guest's secrets.
+        // Only the owner may read the file, because the state of a TPM contains the guest's secrets.
         let created = File::options()
             .write(true)
             .create_new(true)
@@ -107,7 +107,7 @@ fn firmware_path(disk: &Path, kind: FirmwareFile) -> PathBuf {
     path.into()
 }
 
-/// Ends work at Ctrl-C, so that it removes its temporary files.
+/// Drops `work` at Ctrl-C, so that its destructors remove its temporary files.
 pub(super) async fn until_interrupted<T>(
     work: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<T> {
@@ -128,6 +128,7 @@ pub(super) async fn export(
     let folder = folder_of(path);
     let file = NamedTempFile::new_in(folder)
         .with_context(|| format!("create a file in {}", folder.display()))?;
+    // A snapshot from before an update of the VM's image is based on the earlier image, which the snapshot names.
     let mut earlier_image = None;
     if let (Some(name), None) = (snapshot, volume) {
         let mut snapshots = client.points(&vm.name).await?.snapshots.into_iter();
@@ -135,7 +136,8 @@ pub(super) async fn export(
         earlier_image = found.and_then(|snapshot| snapshot.image);
     }
 
-    // The image comes first, because a running guest's writes take extra space on its node during the export.
+    // Download the image before the export begins, to keep the export short: while it runs, the writes of a running
+    // guest take extra space on its node.
     let base = if vm.options.boot_mode.cdrom || volume.is_some() {
         None
     } else {
@@ -184,7 +186,7 @@ pub(super) async fn export(
     Ok(firmware)
 }
 
-/// Downloads the disk of an image, if it has one, to a temporary file with the bytes that a guest reads.
+/// Downloads the disk of an image to a temporary file in raw format. Returns `None` if the image has no disk.
 async fn raw_image(
     client: &Client,
     image: &ImageView,

@@ -53,7 +53,8 @@ pub(super) async fn run(node: NodeAddress, doctor: Doctor) -> anyhow::Result<Exi
         return show(&[checkup], doctor.output);
     }
 
-    // No node is named, and this user has started none.
+    // No flag, variable or context names a node, BLIXARD_KEY (which contains addresses of nodes) is not set, and this
+    // user has started no node. Then any error leads to a check of this host.
     let has_no_target = node.choose()?.nodes.is_empty()
         && !has_key_variable()
         && UserState::locate()?.nodes().is_empty();

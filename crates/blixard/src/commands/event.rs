@@ -56,8 +56,8 @@ pub(super) async fn run(node: NodeAddress, events: Events) -> anyhow::Result<()>
         if !follow {
             return output.show(&seen, |events| table(events), |events| numbers(events));
         }
-        // Without a filter, the last event shown is the newest of the cluster. Otherwise the newest number needs a
-        // request of its own.
+        // The watch begins after the newest event of the cluster. Without a filter, that is the last event just
+        // fetched. Otherwise its number needs a request of its own.
         let newest = if seen.is_empty() || filter != EventFilter::default() {
             client
                 .events(&EventFilter::default(), 1)
@@ -67,7 +67,7 @@ pub(super) async fn run(node: NodeAddress, events: Events) -> anyhow::Result<()>
         } else {
             seen.last().map_or(0, |event| event.number)
         };
-        // Events between the two requests arrive with the watch.
+        // Drop the events after `newest`: the watch delivers them, and they would be printed twice.
         seen.retain(|event| event.number <= newest);
         for event in &seen {
             output.show_item(event, line, |event| event.number)?;

@@ -144,7 +144,8 @@ async fn show(mut progress: watch::Receiver<FetchProgress>) {
 struct ProgressDisplay {
     bar: Option<ByteBar>,
     rate: Rate,
-    /// Time of the last line. On a terminal, the time at which the bar got the name of the share.
+    /// Time at which the last line was printed. On a terminal, it only marks that the bar already shows the name of the
+    /// share.
     line_at: Option<Instant>,
     /// Last reason for waiting that was printed.
     wait_reason: Option<String>,

@@ -106,7 +106,7 @@ const EXAMPLES: &str = "Examples:
   blixard vm migrate debian --to attic    migrate the VM while it runs
   blixard host list";
 
-/// Text for the program's name alone.
+/// Text that is printed when the program runs without arguments.
 pub(super) const FIRST_STEPS: &str =
     "Blixard turns Linux hosts in any location into one VM cluster.
 
@@ -223,7 +223,8 @@ fn with_flag_groups(mut command: Command) -> Command {
         let Some(id) = found.map(|argument| argument.get_id().clone()) else {
             continue;
         };
-        // This also moves the flag to the end, and headings appear in the order of their first flags.
+        // `mut_arg` also moves the flag to the end of clap's list. That orders the headings, because they appear in the
+        // order of their first flags.
         command = command.mut_arg(id, |argument| {
             argument
                 .help_heading(heading)

@@ -395,7 +395,7 @@ pub(super) fn client_for(client: &Client, vm: &blixard_core::VmName) -> Client {
     client.clone().in_project(Some(&project))
 }
 
-/// Writes the part of an image that has this word to a file.
+/// Writes a part of an image to a file. `word` is the name of the part in the API, such as `disk` or `kernel`.
 pub(super) async fn download_part(
     client: &Client,
     name: &ImageName,

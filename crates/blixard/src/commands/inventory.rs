@@ -1,7 +1,7 @@
 //! `blixard inventory`: the VMs as hosts and groups for Ansible.
 //!
-//! Ansible evaluates templates in the variables of an inventory. So no variable has a label or a description, and names
-//! of groups have only letters, digits and `_`.
+//! Ansible evaluates templates in the variables of an inventory. So no variable contains text that users choose freely,
+//! such as a label or a description. Names of groups have only letters, digits and `_`.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -345,8 +345,8 @@ pub(crate) fn command() -> clap::Command {
     help::arrange(Cli::command())
 }
 
-/// Runs a guard or a router, if the command line names one. Only nodes start these, and a guest waits for them. So they
-/// do not spend time on the definitions of all commands.
+/// Runs a guard or a router, if the command line names one. Only nodes start these processes, and a guest waits for
+/// them. So this function bypasses clap, which would first build the definitions of all commands.
 pub(crate) fn run_for_node() -> Option<anyhow::Result<ExitCode>> {
     let mut arguments = std::env::args_os().skip(1);
     match arguments.next()?.to_str()? {
@@ -383,7 +383,7 @@ fn with_host_numbers(cli: Cli) -> anyhow::Result<Cli> {
     })
 }
 
-/// Commands without a format that name hosts in their output.
+/// Commands that have no flag for the output format, but name hosts in their output.
 const PRINT_HOSTS: [&str; 3] = ["blixard run", "blixard export", "blixard net connect"];
 
 fn try_parse() -> Result<Cli, clap::Error> {
@@ -420,7 +420,8 @@ fn try_parse() -> Result<Cli, clap::Error> {
     Ok(cli)
 }
 
-/// Work that is left for `main`. `top` and the provider use parts of the commands, so no command can call them.
+/// Work that is left for `main`. `top` and the provider depend on this module, so calling them from here would make the
+/// dependency circular.
 pub(crate) enum Next {
     /// End with success, or with an exit code of the command's own, as checks and workloads have.
     Exit(ExitCode),
@@ -504,7 +505,7 @@ pub(crate) fn ask<T>(
     }
     // This span is the parent of all spans that the command causes, on any node.
     let span = tracing::info_span!(target: blixard_runtime::trace::TARGET, "command", otel.name = full_name);
-    // Behind a pointer, all commands share the code of the span and of the runtime.
+    // Boxing the future avoids a separate instantiation of `instrument` and `block_on` for each command.
     block_on(verb.boxed_local().instrument(span))
 }
 

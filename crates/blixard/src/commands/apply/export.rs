@@ -23,7 +23,7 @@ pub(in crate::commands) struct Export {
     labels: Labels,
 }
 
-/// Returns the images that VMs use. A name that means another image in each of two projects gets no id.
+/// Returns the images that VMs use. If one name means different images in two projects, its entry gets no id.
 async fn images_of(client: &Client, views: &[DefinitionView]) -> anyhow::Result<Vec<ImageEntry>> {
     let mut used = BTreeMap::<ProjectName, BTreeSet<&ImageName>>::new();
     for view in views.iter().filter(|view| !view.deleting) {
@@ -82,7 +82,7 @@ pub(in crate::commands) async fn run(node: NodeAddress, export: Export) -> anyho
         .filter(|view| !view.deleting)
         .map(|view| view.definition)
         .collect();
-    // The label says which file has made a VM, and this is another file.
+    // The label identifies the file that has created a VM. The export is a different file, so it omits the label.
     for vm in &mut vms {
         vm.labels.remove(PROJECT_LABEL);
     }
@@ -118,7 +118,7 @@ pub(in crate::commands) async fn run(node: NodeAddress, export: Export) -> anyho
     output::print(encode(&content, &hosts)?.as_bytes())
 }
 
-/// Returns an empty list in place of one that the node's release does not have.
+/// Returns an empty list if the node's release is too old to know the request.
 fn or_none<T>(list: Result<Vec<T>, ClientError>) -> Result<Vec<T>, ClientError> {
     match list {
         Err(error) if error.needs_upgrade() => Ok(Vec::new()),

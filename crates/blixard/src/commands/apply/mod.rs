@@ -68,7 +68,7 @@ pub(super) async fn run(node: NodeAddress, apply: Apply) -> anyhow::Result<()> {
 
     node.ask(async |client| {
         if engine::names_hosts(&file) {
-            // Errors about such a file name hosts too, in every format of the output.
+            // Errors about such a file show the names of hosts too, so the names are loaded for every output format.
             hosts::load(client).await?;
         }
         let plan = engine::make_plan(&cluster_client(client), file, options, &Terminal).await?;

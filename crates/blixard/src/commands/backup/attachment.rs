@@ -87,7 +87,7 @@ fn latest_time(text: &str, now: UnixMs) -> Option<UnixMs> {
     Some(UnixMs(output::unix_ms(time).0 + 999))
 }
 
-/// Returns the snapshot or backup that an argument means. With a target, that is no snapshot.
+/// Returns the snapshot or backup that an argument means. With a target, only backups are considered.
 async fn find(
     client: &Client,
     point: &WantedPoint,
@@ -116,7 +116,8 @@ async fn find_backup(
     target: Option<TargetName>,
     latest_time: Option<UnixMs>,
 ) -> anyhow::Result<AttachPoint> {
-    // The VM may have been deleted or renamed since its backup, and stays as it is.
+    // Attaching replaces no disk of the backup's VM. So `creates_vm` is set, which skips the checks for a VM that was
+    // renamed or replaced since its backup.
     let vms = client.vms(false).await?.into_iter();
     let mut surroundings = Surroundings {
         vms: vms.map(|vm| (vm.id, vm.name)).collect(),

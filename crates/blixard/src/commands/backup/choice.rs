@@ -1,7 +1,7 @@
 //! Chooses the backup that a user means by an id or by the name of a VM.
 //!
-//! A name may fit the backups of several VMs, and a VM may have backups from several clusters. A restore replaces a
-//! disk, so this module never guesses between such series.
+//! A name may fit the backups of several VMs, and a VM may have backups from several clusters. A series is the backups
+//! that one cluster has made of one VM. A restore replaces a disk, so this module never guesses between series.
 
 use anyhow::bail;
 use blixard_core::{Backup, UnixMs, VmId, VmName};
@@ -10,10 +10,10 @@ use super::Wanted;
 use super::listing::{Listed, described};
 use crate::failure::{Exit, Failure};
 
-/// Series that an error lists.
+/// Maximum number of series that an error lists.
 const LISTED_MAX: usize = 10;
 
-/// Facts about the cluster in which a backup is restored. Without a cluster, there are none.
+/// Facts about the cluster in which a backup is restored. The default value stands for no cluster.
 #[derive(Debug, Default)]
 pub(super) struct Surroundings {
     /// Short id of the cluster.
@@ -22,7 +22,7 @@ pub(super) struct Surroundings {
     pub(super) vms: Vec<(VmId, VmName)>,
     /// True if the restore leaves all existing VMs as they are.
     pub(super) creates_vm: bool,
-    /// Time after which no backup of a VM counts.
+    /// Backups made after this time are ignored when a backup is chosen by the name of its VM.
     pub(super) latest_time: Option<UnixMs>,
 }
 
@@ -62,7 +62,8 @@ impl Surroundings {
 
     /// Keeps the backups that one cluster has made of one VM.
     fn keep_one_series(&self, name: &VmName, found: &mut Vec<Listed>) -> anyhow::Result<()> {
-        // The node has chosen the backups of one project, in which the name is meant.
+        // The node has listed only the backups of the project that the user means. Qualify the name with that project,
+        // so that it can be compared with the names of existing VMs.
         let name = &match found.iter().find_map(|listed| listed.backup.vm.as_ref()) {
             Some(listed_name) => name.in_project(&listed_name.project_name()),
             None => name.clone(),

@@ -46,7 +46,8 @@ impl Listing {
         self.found
             .sort_by_key(|listed| listed.backup.point.as_ref().map(|point| point.created_at));
 
-        // A clock may have been wrong, so stamps order the backups of each VM among the places that they have.
+        // A clock may have been wrong. So the backups that one cluster has made of one VM are sorted again by their
+        // stamps. They only swap positions with each other, and the rest of the list keeps its order by time.
         let mut series: BTreeMap<_, Vec<usize>> = BTreeMap::new();
         for (place, Listed { backup, .. }) in self.found.iter().enumerate() {
             let key = (backup.vm_id, backup.cluster.clone());
@@ -95,6 +96,7 @@ impl Listing {
             };
             match backups {
                 Ok(backups) => listing.add(Some(target), backups),
+                // An unreadable target is only a warning, unless all other targets were unreadable too.
                 Err(ClientError::Fault(fault)) if listing.unread.len() + 1 < targets.len() => {
                     output::note(&format!(
                         "warning: {}",

@@ -163,7 +163,8 @@ fn write_files(
         )?;
     }
 
-    // The definition of a newer release is no reason to keep the disk back.
+    // This release may be unable to read a definition that a newer release wrote. The disk is then extracted without
+    // the definition.
     let definition = match manifest.vm.definition() {
         Ok(definition) => Some(serde_json::to_vec_pretty(&definition)?),
         Err(_) => None,

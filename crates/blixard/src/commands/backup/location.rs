@@ -11,7 +11,7 @@ use clap::Args;
 use crate::failure::Failure;
 
 const BUCKET_SCHEME: &str = "s3://";
-/// Length of a file with a key or with certificates. One key with its comments takes 200 bytes.
+/// Maximum number of bytes read from a file with a key or with certificates. One key with its comments takes 200 bytes.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// Flags for the access to a location.
@@ -68,7 +68,7 @@ impl Access {
             }
             return Ok(BackupTarget::new(location));
         };
-        // Each list of targets shows the location.
+        // Every list of targets shows the location, so the location must not contain credentials.
         if bucket
             .split('/')
             .next()
@@ -134,7 +134,8 @@ fn read_text(path: &Path) -> anyhow::Result<String> {
     Ok(blixard_runtime::text::decode_text(&bytes).unwrap_or_default())
 }
 
-/// Reads the certificates of a PEM file. The file of a server may have its private key too, which must stay here.
+/// Reads only the certificates of a PEM file. The file may also contain the server's private key, which must not leave
+/// this host.
 pub(in crate::commands) fn read_certificates(path: &Path) -> anyhow::Result<String> {
     let mut certificates = String::new();
     let mut is_inside = false;
@@ -175,7 +176,7 @@ fn is_key(path: &Path) -> bool {
         .contains("AGE-SECRET-KEY-")
 }
 
-/// Returns true if a path names no file yet, and may name a key file.
+/// Returns true if a key file may be created at a path: no file exists there, and the path is not itself a key.
 pub(super) fn is_free_for_key(path: &Path) -> bool {
     !is_key(path) && !path.exists()
 }

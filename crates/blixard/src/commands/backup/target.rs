@@ -189,7 +189,7 @@ async fn add(client: &Client, arguments: Add) -> anyhow::Result<()> {
             "the path of a folder must be absolute, because the hosts write to it"
         ));
     }
-    // This finds a cluster that is unreachable or too old before a key file exists.
+    // This request comes first, so that an unreachable or too old cluster is reported before a key file is created.
     let targets = client.targets().await?;
     let has_key = targets
         .iter()
@@ -207,7 +207,8 @@ async fn add(client: &Client, arguments: Add) -> anyhow::Result<()> {
     }
     target.key = key_file.as_deref().map(read_key).transpose()?;
     if let Err(error) = client.add_target(&name, &target).await {
-        // After any error but a refusal, a repository may have the new key, so its file must stay.
+        // Remove a newly generated key file only if the cluster has refused the target. After any other error, the
+        // repository may already use the new key.
         if let Some(path) = new_file
             && !has_key
             && is_refusal(&error)

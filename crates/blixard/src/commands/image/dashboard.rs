@@ -1,5 +1,5 @@
-//! Converts the uploads of the web dashboard, and downloads what no operation of the cluster can: the names of the
-//! user's own list, and for `blixard ui` the servers that only its host reaches.
+//! Image tools for the web dashboard. They convert uploads, and run the downloads that no operation of the cluster can
+//! run: names from the user's own list of images, and for `blixard ui`, URLs that only the user's host reaches.
 
 use std::fs::File;
 
@@ -27,7 +27,8 @@ pub(in crate::commands) fn tools_of_user() -> ImageTools {
     )
 }
 
-/// Returns the tools for the dashboard of a node, which reaches servers that its users must not.
+/// Returns the tools for the dashboard that a node serves. A node can reach servers that the dashboard's users must not
+/// reach, so downloads are limited to the addresses that guests may reach.
 #[cfg(feature = "node")]
 pub(in crate::commands) fn tools_of_node() -> ImageTools {
     ImageTools::new(
@@ -70,7 +71,7 @@ async fn prepare(origin: ImageOrigin, downloader: Downloader) -> anyhow::Result<
         }
     };
 
-    // The dashboard shows only a message, so that gets the advice too.
+    // The dashboard shows only the message of an error, so the advice is appended to the message.
     disk.map_err(|error| match next_step_of(&error) {
         Some(next_step) => anyhow!("{error:#}; {next_step}"),
         None => error,
@@ -104,7 +105,7 @@ async fn receive(
 }
 
 async fn download(fetcher: &Fetcher, source: &str, checksum: Option<&str>) -> anyhow::Result<File> {
-    // A user of the dashboard cannot name a file of its host.
+    // The source is never treated as a path: a user of the dashboard must not read files of the host that serves it.
     let library = Library::new(fetcher.downloader.clone(), own_list());
     let remote = library.locate(source, checksum, Default::default()).await?;
 

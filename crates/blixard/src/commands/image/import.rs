@@ -94,7 +94,7 @@ impl Import {
         }
     }
 
-    /// Runs an import, and prints its image. An import takes minutes, so a wrong base is reported before.
+    /// Runs an import, and prints its image. An import takes minutes, so `--base` is checked first.
     async fn run_with(
         &self,
         client: &Client,
@@ -173,7 +173,7 @@ pub(super) async fn run(node: NodeAddress, import: Import) -> anyhow::Result<()>
     };
     let remote = remote.with_checksum(import.checksum.as_deref())?;
     node.ask(async |client| {
-        // A download takes minutes, so a cluster that cannot be reached is reported before.
+        // A download takes minutes, so check first that the cluster can be reached.
         client.cluster_without_digest(true).await?;
         let download = async |importer: &Importer| {
             importer
@@ -357,7 +357,7 @@ async fn show(client: &Client, image: ImageView, import: &Import) -> anyhow::Res
     line.set(&format!("the node is comparing image {}", image.name));
     let compared = match ensure_comparable(&image) {
         Ok(()) => match client.compare_images(&image.name, base.as_ref()).await {
-            // The key of a project may import, but not compare.
+            // A client whose role is limited to a project may import images, but not compare them.
             Err(ClientError::Fault(fault))
                 if fault.kind == FaultKind::Forbidden && base.is_none() =>
             {

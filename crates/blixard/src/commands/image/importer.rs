@@ -68,7 +68,7 @@ pub(super) async fn open_disk(path: &Path) -> anyhow::Result<Upload> {
     Upload::open_disk(path, &downloader()).await
 }
 
-/// Imports a disk. The same content under the same name is no error.
+/// Imports a disk. It is not an error if an image with this name and the same content exists.
 pub(in crate::commands) async fn import_file(
     client: &Client,
     name: &ImageName,

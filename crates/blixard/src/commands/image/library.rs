@@ -9,7 +9,7 @@ use crate::support::contexts::ContextFile;
 use crate::support::output::{self, Output, Table};
 use crate::support::progress::{ByteBar, StatusLine};
 
-/// Name of the user's list, beside the file of contexts.
+/// File name of the user's own list of image names and their URLs. The file is beside the file of contexts.
 const FILE_NAME: &str = "images.toml";
 
 /// Returns the path of the list of the user who runs this process.

@@ -1,4 +1,5 @@
-//! The image of a VM as a user names it: an image of the cluster, or a reference, which is pinned to its content.
+//! The image of a VM as a user names it: an image of the cluster, or a reference to a container image in a registry. A
+//! reference is pinned to the content that it has now.
 
 use std::str::FromStr;
 
@@ -12,8 +13,10 @@ use blixard_images::registry::{self, Reference};
 use super::importer::{importer, with_exit_code};
 use super::library::downloader;
 
-/// Characters of a name that come from the reference. The rest is for the digits of its content.
+/// Maximum number of characters that an image's name takes from the reference. The rest of the name is for the digits
+/// of the container's id.
 const STEM_CHARS_MAX: usize = 50;
+/// Number of hexadecimal digits of the container's id in an image's name.
 const DIGITS: usize = 12;
 
 #[derive(Debug, Clone)]
@@ -79,9 +82,10 @@ impl ImageArgument {
 
         let wanted = container::cmdline(&id);
         let mut images = client.images().await?;
-        // A containerDisk does not show its origin, except by its name.
+        // Find earlier imports of this content. An imported container has its id in the kernel's command line. A
+        // containerDisk (a VM disk in a registry) has no command line, so only its name identifies it.
         images.retain(|image| has_cmdline(&image.manifest, &wanted) || image.name == name);
-        // A later import has a newer kernel.
+        // Prefer the latest import, which has the newest kernel.
         if let Some(newest) = images.into_iter().max_by_key(|image| image.added_at) {
             return Ok(newest.name);
         }

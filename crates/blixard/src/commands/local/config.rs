@@ -217,7 +217,8 @@ pub(super) fn resolve(layers: &Layers) -> anyhow::Result<NodeConfig> {
     let mut config = layers
         .config()
         .map_err(|error| Failure::usage(format!("{error:#}")))?;
-    // A mistyped ticket leads to no node. A node that waits to join reports such peers at its public HTTP port.
+    // Remove tickets from the peers that cannot be parsed. A mistyped ticket is of no use, but may still contain its
+    // secret, and a node that waits to join shows such peers at its public HTTP port.
     for peer in config
         .peers
         .iter_mut()
@@ -245,6 +246,7 @@ fn has_id(layers: &Layers) -> bool {
     layers.effective().any(|(key, ..)| key == "id")
 }
 
+/// Sets the node's number to 1 if no layer sets it, because a configuration needs a number.
 fn with_id(layers: Layers) -> anyhow::Result<Layers> {
     if has_id(&layers) {
         Ok(layers)
@@ -253,7 +255,8 @@ fn with_id(layers: Layers) -> anyhow::Result<Layers> {
     }
 }
 
-/// Returns the configuration of a node, and true if it has a number. If not, the number in it is 1.
+/// Returns the configuration of a node, and true if the settings name the node's number. If they do not, the
+/// configuration has the placeholder 1.
 pub(super) fn of_node(settings: &NodeSettings) -> anyhow::Result<(NodeConfig, bool)> {
     let layers = settings.layers()?;
     let has_id = has_id(&layers);

@@ -15,7 +15,7 @@ use crate::support::{hosts, interrupt, output};
 /// Bounds of the wait before the next attempt to connect.
 const RETRY_WAIT_MIN: Duration = Duration::from_millis(100);
 const RETRY_WAIT_MAX: Duration = Duration::from_secs(5);
-/// Refusals by nodes, as for the lack of a router, after which the command gives up.
+/// Number of permanent refusals, as by a node without a router, after which the command gives up.
 const REFUSALS_MAX: u32 = 5;
 
 /// Runs until Ctrl-C, or until the cluster refuses this client.

@@ -33,7 +33,7 @@ pub(in crate::commands) async fn test_host(
     }
 }
 
-/// Checks this host, after no node has answered with this error.
+/// Checks this host after no node has answered. `error` is the failure of that request, and becomes the first finding.
 pub(in crate::commands) async fn check_host(
     file: Option<PathBuf>,
     data_dir: Option<PathBuf>,

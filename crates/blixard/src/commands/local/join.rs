@@ -33,7 +33,7 @@ pub(in crate::commands) async fn run(arguments: JoinArgs) -> anyhow::Result<()> 
     } = arguments;
     let (mut config, has_id) = config::of_node(&settings)?;
     if !has_id {
-        // Without an answer, the dry run below reports why there is none.
+        // After a time-out the placeholder number stays, and the dry run below reports why no node answers.
         let choosing = tokio::time::timeout(
             NUMBER_TIMEOUT,
             blixard_node::choose_node_id(&config, &UserState::locate()?),

@@ -1,4 +1,5 @@
-//! Commands that use this host as a node. A client has `refusals.rs` in place of this module.
+//! Commands that use this host as a node. A client-only build (without the feature `node`) has `refusals.rs` in place
+//! of this module.
 
 mod config;
 mod connect;

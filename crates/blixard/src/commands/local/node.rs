@@ -36,7 +36,8 @@ pub(in crate::commands) async fn run(args: NodeArgs) -> anyhow::Result<()> {
     let backoff = StartBackoff::of_this_service();
     let result = run_until_ended(args, &backoff).await;
 
-    // The unit does not restart the node after these exit codes, so the next start is an operator's.
+    // The systemd unit does not restart the node after these exit codes. So an operator makes the next start, which
+    // should not wait.
     let exit = match &result {
         Ok(()) => Exit::Success,
         Err(error) => exit_of(error),
@@ -68,7 +69,8 @@ fn prepare(args: &NodeArgs) -> anyhow::Result<(NodeConfig, bool, Option<Traces>)
 
 async fn run_until_ended(args: NodeArgs, backoff: &StartBackoff) -> anyhow::Result<()> {
     let mut signals = StopSignals::listen()?;
-    // A failure is returned only after the wait, or systemd would repeat it without one.
+    // An error of `prepare` is returned only after the backoff. Otherwise systemd would restart the failing node
+    // without any delay.
     let prepared = prepare(&args);
     tokio::select! {
         () = backoff.wait() => {}
@@ -150,7 +152,7 @@ async fn start(
             {
                 choose_node_id(&config, &user).await?
             }
-            // An earlier process was admitted, and ended before it had recorded that.
+            // An earlier run of this node was admitted under this number, and ended before it had stored the number.
             Err(StartError::Refused(JoinRefusal::Rejected(Rejection::NodeKnownAs(id))))
                 if !has_id =>
             {

@@ -1,4 +1,4 @@
-//! Answers of a client to the commands that need the code of a node.
+//! Replaces the module `local` in a client-only build: each command that needs the code of a node fails with advice.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -62,7 +62,7 @@ pub(super) async fn test_host(_: Option<PathBuf>, _: Option<PathBuf>) -> anyhow:
     refuse("hypervisor", HOST_ADVICE)
 }
 
-/// Returns the error with which no node has answered, because a client is no host.
+/// Returns `error`, the reason why no node has answered. A client-only build cannot check this host.
 pub(super) async fn check_host(
     _: Option<PathBuf>,
     _: Option<PathBuf>,

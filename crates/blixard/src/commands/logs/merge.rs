@@ -14,7 +14,7 @@ use super::source::{NodeLine, Source};
 use crate::failure::{Exit, Failure, text_of};
 use crate::support::{hosts, output};
 
-/// Most requests at once. A node accepts 256 of one client.
+/// Maximum number of concurrent requests. A node accepts 256 from one client.
 const REQUESTS_MAX: usize = 64;
 /// Smallest difference of clocks that is reported.
 const CLOCK_NOTE_MS: u64 = 100;
@@ -147,7 +147,8 @@ impl<'a> Merge<'a> {
                 .for_each_concurrent(REQUESTS_MAX, |source| fill(client, source))
                 .await;
 
-            // No unread line is earlier than this.
+            // No unread line is earlier than `limit`, so all lines up to `limit` can be shown. `None` when all stored
+            // lines have been read.
             let unfinished = self
                 .sources
                 .iter()
@@ -176,7 +177,8 @@ impl<'a> Merge<'a> {
         let slots = Semaphore::new(REQUESTS_MAX);
         let sources = std::mem::take(&mut self.sources);
         let mut followed: BTreeSet<NodeId> = sources.iter().map(|source| source.node).collect();
-        // A request may wait at its node for new lines only while each node can have such a request.
+        // A long poll holds one of the `slots` while it waits for new lines. So long polls are used only while there is
+        // a slot for each node.
         let next = |source, nodes: usize| {
             let may_wait = nodes <= REQUESTS_MAX;
             next_lines(self.client, source, &slots, may_wait)
@@ -206,6 +208,7 @@ impl<'a> Merge<'a> {
                         held.extend(source.lines.drain(..));
                         reads.push(next(source, followed.len()));
                     }
+                    // The last node that was followed has failed for good.
                     Err(error) if reads.is_empty() => {
                         show_sorted(&mut held, show)?;
                         return Err(error.into());

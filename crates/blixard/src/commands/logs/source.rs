@@ -22,7 +22,8 @@ pub(super) struct NodeLine {
     pub(super) clock_ahead_ms: i64,
     #[serde(flatten)]
     pub(super) line: LogLine,
-    /// Time by which the line is merged: the latest of its node so far. Lines of one node thus keep their order.
+    /// Sort key for the merge: the latest time among this line and the earlier lines of its node. So the lines of one
+    /// node keep their order even if its clock was set back.
     #[serde(skip)]
     pub(super) order: UnixMs,
 }
@@ -31,19 +32,23 @@ pub(super) struct NodeLine {
 #[derive(Debug)]
 pub(super) struct Source {
     pub(super) node: NodeId,
+    /// True if the cluster has reported the node as unreachable. The first attempt to connect then has a short time
+    /// limit.
     is_unreachable: bool,
     search: LogSearch,
     /// Start of the search by this host's clock.
     since: UnixMs,
     pub(super) clock_ahead_ms: i64,
-    /// Number of the newest line when the node was connected; `None` while it is not.
+    /// Number of the newest line at the time of connecting. `None` while the node is not connected.
     end: Option<u64>,
+    /// Sort key of the last line that was read.
     order: UnixMs,
     /// Lines that were read and not yet shown.
     pub(super) lines: VecDeque<NodeLine>,
 }
 
-/// Returns how far a clock is ahead that showed `theirs` between two moments. Returns 0 if it may be right.
+/// Returns how far a node's clock is ahead of this host's. The node read `theirs` at some moment between `sent` and
+/// `answered`. Returns 0 if `theirs` lies in that interval, because the clocks may then agree.
 fn clock_ahead_ms(theirs: UnixMs, sent: UnixMs, answered: UnixMs) -> i64 {
     if (sent..=answered).contains(&theirs) {
         return 0;
@@ -80,6 +85,7 @@ impl Source {
     /// Compares the clocks, and learns where the log ends.
     pub(super) async fn connect(&mut self, client: &Client) -> Result<(), ClientError> {
         let mut probe = LogSearch::default();
+        // No line has a higher number, so the answer has only the node's time and the number of its newest line.
         probe.after = u64::MAX;
         let limit = if std::mem::take(&mut self.is_unreachable) {
             UNREACHABLE_TIMEOUT

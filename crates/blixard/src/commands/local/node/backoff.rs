@@ -28,7 +28,8 @@ pub(super) struct StartBackoff {
 impl StartBackoff {
     /// Finds the count in the environment that systemd has set.
     pub(super) fn of_this_service() -> Self {
-        // Other processes inherit the variables from a service that is not theirs.
+        // Child processes of any service inherit systemd's variables. So the variables count only in the service's main
+        // process.
         let is_main = std::env::var("SYSTEMD_EXEC_PID")
             .is_ok_and(|pid| pid.parse() == Ok(std::process::id()));
         if is_main
