@@ -6,7 +6,7 @@
 //!
 //! Without the feature `node`, the program is a client, which also builds for macOS.
 
-// The whole program uses what a client does not, such as the parsers of a node's flags.
+// A client build leaves some shared code unused, such as the parsers of a node's flags.
 #![cfg_attr(not(feature = "node"), allow(dead_code))]
 
 mod commands;

@@ -13,7 +13,8 @@ use super::timeouts;
 use super::values::{self, arguments, resolve};
 use crate::failure::{Exit, Failure};
 
-/// Ends a step at its time limit. A VM limits its own waits, because a VM that exists must enter the state.
+/// Ends a step at its time limit, except the step of a VM. `vms.rs` limits only its waits, because a VM that was
+/// created must enter OpenTofu's state even if it does not run in time.
 async fn within<T>(
     resource: Resource,
     limit: Option<Duration>,
@@ -73,7 +74,8 @@ impl Session {
         let written = written.map_err(|error| with_advice(resource, &wanted, stored, error))?;
 
         reply.value = resolve(planned, &self.state_of(resource, written.fields));
-        // The resource exists now. OpenTofu would replace one whose apply has failed, with its disk.
+        // The resource exists now, so a later problem is only a warning. After an error, OpenTofu would replace the
+        // resource at the next apply, and a VM would lose its disk.
         reply.warnings.extend(written.later_problem);
         Ok(())
     }

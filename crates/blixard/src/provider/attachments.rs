@@ -39,11 +39,12 @@ pub(super) async fn write(
 ) -> anyhow::Result<Json> {
     let cluster = &cluster_client(client);
     let entry = entry_of(wanted)?;
-    // Each change makes a new attachment.
+    // A change of `point` or `to` replaces the attachment, so an update has nothing to write.
     if let Some(stored) = stored {
         return Ok(stored.clone());
     }
-    // A later destroy would otherwise take away disks that this configuration has not given.
+    // An existing attachment is not taken over: a later destroy would detach disks that this configuration has not
+    // attached.
     if entry.read(cluster).await?.is_some() {
         return Err(name_taken(format!("the attachment {entry}")));
     }

@@ -34,7 +34,7 @@ struct Note {
 /// The VMs from which this apply has taken volumes.
 #[derive(Default)]
 pub(super) struct Detachments {
-    /// The revision that each has since then.
+    /// Revision of each VM after its last detachment. The revision in OpenTofu's state is stale by then.
     revisions: Mutex<BTreeMap<VmId, Revision>>,
 }
 
@@ -66,6 +66,7 @@ pub(super) fn note_plan(stored: &Json, planned: &Json) -> anyhow::Result<()> {
         std::fs::write(&path, json!(Note { revision, volumes }).to_string())
     };
     match written {
+        // There was no note to remove, or the folder of the working data does not exist.
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
         written => written.with_context(|| format!("write {}", path.display())),
     }
@@ -120,7 +121,8 @@ impl Detachments {
         Ok(())
     }
 
-    /// Gives the state of a VM the revision that a detachment has left. Returns true if there was one.
+    /// Replaces the revision in a VM's state, if this apply has detached a volume from that VM. Returns true in that
+    /// case.
     pub(super) async fn update_revision(&self, stored: &mut Json) -> bool {
         let Ok(id) = decode::<VmId>(&stored["id"]) else {
             return false;

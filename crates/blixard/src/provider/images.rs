@@ -126,7 +126,8 @@ pub(super) async fn plan_source(
     Ok(())
 }
 
-/// Imports an image. One that has the name already is not taken over, because a destroy would delete it.
+/// Imports an image. Fails if an image has the name already: if the provider took that image over, a destroy would
+/// delete it.
 pub(super) async fn create(client: &Client, wanted: &Json, dry_run: bool) -> anyhow::Result<Json> {
     let spec: ImageSpec = decode(wanted)?;
     if find(client, wanted).await?.is_some() {

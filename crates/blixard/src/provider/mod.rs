@@ -44,7 +44,7 @@ use crate::support::output;
 
 use session::Session;
 
-/// Answers the calls of OpenTofu until that ends the plugin.
+/// Answers the calls of OpenTofu until OpenTofu ends the plugin.
 pub(crate) async fn serve() -> anyhow::Result<()> {
     if !blixard_provider::is_started_as_plugin() {
         let failure = Failure::usage("only OpenTofu and Terraform run this command");
@@ -52,7 +52,8 @@ pub(crate) async fn serve() -> anyhow::Result<()> {
             .next_step("run `blixard provider install`, and then `tofu init`")
             .into());
     }
-    // Ctrl-C reaches the whole process group. OpenTofu then waits for the calls that it has begun.
+    // Ignores Ctrl-C, which reaches the whole process group. OpenTofu then waits for the calls that it has begun, so
+    // the provider must go on answering.
     let _interrupts = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::interrupt())?;
 
     let (send, mut calls) = mpsc::channel(1);

@@ -26,7 +26,8 @@ const INDEPENDENT: [&str; 7] = [
     timeouts::NAME,
 ];
 
-/// Returns true if a change leaves a computed attribute as it is. Each other one makes OpenTofu plan its users too.
+/// Returns true if a change leaves a computed attribute as it is. Any other computed attribute is planned as unknown,
+/// so OpenTofu also plans a change of each resource that refers to it.
 fn outlasts_change(resource: Resource, name: &str, prior: &Value, planned: &Value) -> bool {
     let networks = |vm: &Value| match vm.get("network_cards") {
         Value::List(cards) => Vec::from_iter(cards.iter().map(|card| card.get("network").clone())),
@@ -42,7 +43,8 @@ fn outlasts_change(resource: Resource, name: &str, prior: &Value, planned: &Valu
     }
 }
 
-/// Returns true if a dry run with stand-ins for the unknown values shows the other attributes as the apply will.
+/// Returns true if a dry run predicts the known attributes correctly, although some values of the configuration are
+/// unknown until the apply. The dry run gets stand-ins for those: their stored values, or no value.
 fn allows_dry_run(
     resource: Resource,
     attributes: &[Attribute],
@@ -145,8 +147,9 @@ impl Session {
                 planned.set(name, config.get(name).clone());
             }
         }
-        // An apply repeats no empty plan. So the first plan had unknown values, and with them the spelling of the
-        // configuration, which this plan must keep.
+        // OpenTofu plans a resource again during the apply only if its first plan had a change. No change is left now,
+        // so the first plan had unknown values. That plan used the configuration's spelling of the known values, such
+        // as `2048M`, and this plan must keep it.
         if self.is_applying.get() && planned == *prior {
             return merge(attributes, config, prior);
         }
@@ -166,7 +169,8 @@ impl Session {
         let mut others = Value::Unknown;
         if let Some(written) = result {
             reply.warnings.extend(written.warnings);
-            // The second dry run of a creation may fail, as when another VM has filled the quota.
+            // For a creation, the attributes that the configuration leaves out stay unknown. The plan during the apply
+            // must repeat all known values, and its dry run may fail, as when another VM has filled the quota.
             if *prior != Value::Null {
                 others = self.state_of(resource, written.fields);
             }
@@ -193,6 +197,7 @@ impl Session {
         reply: &mut Reply,
     ) -> anyhow::Result<Option<Written>> {
         let client = self.client()?;
+        // `Ok(Err(warning))` means that the refusal is left to the apply, with an optional warning.
         let attempt = async || match resource.write(client, wanted, stored, Run::Dry).await {
             Ok(written) => Ok(Ok(written)),
             // The write that follows reports the refusal, with its next step.
@@ -212,7 +217,8 @@ impl Session {
         Ok(None)
     }
 
-    /// Leaves a refusal of a dry run to the apply, if other steps of the plan may end it. Returns a warning about it.
+    /// Decides whether the refusal of a dry run fails the plan. Returns `Ok`, with an optional warning, if the refusal
+    /// is left to the apply, as when another step of the plan may remove its cause.
     fn defer(
         &self,
         resource: Resource,
@@ -224,7 +230,8 @@ impl Session {
         };
         match fault.code {
             ErrorCode::StaleRevision | ErrorCode::NeedsUpgrade => Err(error),
-            // A plan with `-replace` begins like any other, so an error here would prevent that too.
+            // With `-replace`, OpenTofu first asks for an ordinary plan. An error here would prevent the replacement
+            // too.
             ErrorCode::NeedsNewVm => Ok(Some(format!(
                 "{fault}. The apply will fail, unless `-replace` lets it delete the VM with its disk"
             ))),

@@ -123,8 +123,8 @@ impl Steps {
 
     /// Checks that each image, volume and network of a VM exists, or is made by the plan.
     ///
-    /// A dry run names only its first refusal. If that one is left to the apply, `-replace` would otherwise delete a VM
-    /// whose successor cannot be created.
+    /// A dry run reports only its first refusal. If that refusal is left to the apply, a missing reference stays
+    /// unnoticed. `-replace` would then delete a VM whose successor cannot be created.
     pub(super) async fn check_references(&self, client: &Client, vm: &Json) -> anyhow::Result<()> {
         let name = decode::<VmName>(&vm["name"])?.in_project(&client.home_project().await?);
         let in_project = client.clone().in_project(Some(&name.project_name()));
@@ -132,7 +132,8 @@ impl Steps {
             if self.writes(kind, reference) {
                 continue;
             }
-            // A project that the plan creates will have the shared images.
+            // The VM's project may not exist until the apply, so the provider's own project is searched too. The new
+            // project will have the shared images.
             if exists(&in_project, kind, reference).await?
                 || exists(client, kind, reference).await?
             {

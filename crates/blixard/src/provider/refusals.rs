@@ -12,7 +12,8 @@ pub(super) fn fault_of(error: &anyhow::Error) -> Option<&Fault> {
     }
 }
 
-/// Returns true if another resource is in the way, which a step beside this one may change or delete.
+/// Returns true if a refusal may be temporary: another resource is in the way, and a concurrent step of the apply may
+/// change or delete that resource.
 pub(super) fn may_pass(error: &anyhow::Error) -> bool {
     fault_of(error).is_some_and(|fault| match fault.code {
         ErrorCode::StaleRevision | ErrorCode::NeedsNewVm | ErrorCode::NeedsUpgrade => false,

@@ -57,7 +57,7 @@ pub(super) struct Written {
     pub(super) is_unchanged: bool,
     /// Remarks for a plan.
     pub(super) warnings: Vec<String>,
-    /// Problem that came after the write.
+    /// Failure after a successful write, such as that of a new VM to start. It becomes a warning.
     pub(super) later_problem: Option<String>,
 }
 
@@ -107,7 +107,7 @@ pub(super) fn attributes_of<T: JsonSchema>() -> Vec<Attribute> {
     attributes
 }
 
-/// Returns them as attributes that only the provider sets.
+/// Like `attributes_of`, but marks all as attributes that only the provider sets.
 pub(super) fn computed_of<T: JsonSchema>() -> Vec<Attribute> {
     let mut attributes = attributes_of::<T>();
     for attribute in &mut attributes {
@@ -131,7 +131,7 @@ pub(super) fn joined(parts: impl IntoIterator<Item = Json>) -> Json {
     all.into()
 }
 
-/// Returns the fields of a resource whose node has no revision for it.
+/// Returns the fields of a resource for which the API has no revision. A hash of the definition serves as its revision.
 pub(super) fn fields_of(id: impl ToString, definition: &impl Serialize) -> Json {
     let definition = json!(definition);
     let identifiers = Identifiers {
@@ -269,7 +269,8 @@ impl Resource {
         }
     }
 
-    /// Returns the attributes whose change needs a new resource. A VM has none: its disk is lost only on request.
+    /// Returns the changed attributes that force a replacement of the resource. For a VM the list is empty, because its
+    /// disk must be lost only on request, with `-replace`.
     pub(super) async fn replacing(
         self,
         client: &Client,
@@ -280,7 +281,7 @@ impl Resource {
             _ if *prior == Value::Null => vec![],
             Self::Vm => vec![],
             Self::Volume | Self::Network | Self::Project | Self::Policy => vec!["name"],
-            // The state of an import has no origin to compare.
+            // After `tofu import`, the state has no `from`, so only the name can be compared.
             Self::Image if *prior.get("from") == Value::Null => vec!["name"],
             Self::Image => vec!["name", "from", "checksum", "project"],
             Self::Grant => vec!["client", "project"],
@@ -441,7 +442,8 @@ impl Resource {
                 fields_of(&view.definition.name, &view.definition)
             }
             Self::Grant => {
-                // A later destroy would otherwise revoke a role that this configuration has not given.
+                // An existing role is not taken over: a later destroy would revoke a role that this configuration has
+                // not given.
                 if stored.is_none() && self.read(client, wanted).await?.is_some() {
                     return Err(name_taken("a role of this key".to_owned()));
                 }
@@ -538,7 +540,8 @@ async fn write_volume(
     request.size = Some(definition.size);
     request.replicas = Some(definition.replicas);
     request.image.clone_from(&definition.image);
-    // Nodes of earlier releases refuse a request that names a pool.
+    // Nodes of earlier releases refuse a request that names a pool. So the request names the pool only if the old or
+    // the new pool is not the default.
     let had_pool = stored.is_some_and(|stored| {
         stored["pool"]
             .as_str()

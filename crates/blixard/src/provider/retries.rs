@@ -20,8 +20,8 @@ pub(super) struct StepRetries {
 }
 
 impl StepRetries {
-    /// Runs a step. After an error that `may_pass`, runs the step again each time another one has succeeded, and
-    /// once more when no other step is left.
+    /// Runs a step. If `may_pass` accepts its error as temporary, runs the step again each time another step has
+    /// succeeded, and once more when no other step is left.
     pub(super) async fn run<T>(
         &self,
         may_pass: fn(&anyhow::Error) -> bool,

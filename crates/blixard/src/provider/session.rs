@@ -38,7 +38,8 @@ pub(super) struct Session {
     pub(super) steps: Steps,
     pub(super) retries: StepRetries,
     pub(super) detachments: Detachments,
-    /// True once an apply has begun. OpenTofu then plans a resource only after all that it needs.
+    /// True once an apply has begun. From then on, OpenTofu plans a resource only after it has applied all dependencies
+    /// of that resource.
     pub(super) is_applying: Cell<bool>,
 }
 
@@ -168,6 +169,7 @@ impl Session {
         if resource == Resource::Image {
             present.set(images::FILE_HASH, prior.get(images::FILE_HASH).clone());
         }
+        // The definition is unchanged, so the state keeps the configuration's spelling, such as `2048M` for `2G`.
         if present.get("revision") == prior.get("revision") {
             let mut kept = prior.clone();
             for name in computed_names(self.attributes(resource)) {
@@ -175,6 +177,7 @@ impl Session {
             }
             return Ok(kept);
         }
+        // The resource was not renamed, so its name stays as it was configured, with or without the project.
         if present.get("full_name") == prior.get("full_name")
             && *prior.get("full_name") != Value::Null
         {

@@ -67,7 +67,7 @@ async fn find(client: &Client, stored: &Json) -> anyhow::Result<Option<Definitio
         )?);
     }
 
-    // The stored name is complete, also if it has no dot.
+    // `full_name` determines the project, even if it has no dot. The provider's project must not apply to it.
     let client = &client.clone().in_project(Some(&name.project_name()));
     let named = existing(patiently(client, async |client| client.definition(&name).await).await)?;
     if let Some(view) = named.filter(|view| Some(view.id) == id) {
@@ -86,11 +86,11 @@ pub(super) async fn read(client: &Client, stored: &Json) -> anyhow::Result<Optio
     let client = &client.clone().in_project(Some(&name.project_name()));
     let vm = patiently(client, async |client| client.vm(name).await).await?;
     let mut fields = fields(&view.definition, &vm);
-    // The hash of a definition without its user data would differ.
+    // The node may have left the user data out of the definition. Its hash would then differ from the node's revision.
     fields["revision"] = json!(view.revision);
     if stored["id"].is_null() {
         fields["name"] = stored["name"].clone();
-        // With any value in the state, the plan after an import is empty.
+        // No node reports `start`. With any stored value but null, the plan after `tofu import` shows no change.
         fields["start"] = json!(true);
     }
     Ok(Some(fields))
@@ -181,7 +181,7 @@ pub(super) async fn delete(
         )?;
     }
 
-    // Its volumes and its image can be deleted only afterwards.
+    // Waits until the VM is gone, because later steps can delete its volumes and its image only then.
     let wait = VmWait {
         name,
         id: view.id,

@@ -13,9 +13,9 @@ use blixard_transport::{PeerAddress, Registry, Ticket};
 use super::machine::Machine;
 use crate::support::connect::NodeAddress;
 
-/// Nodes in a context. That is the largest number of voters.
+/// Most nodes in a context. This equals the largest number of voters.
 const CONTEXT_NODES_MAX: usize = 7;
-/// Addresses of one node in a ticket.
+/// Most addresses of one node in a ticket.
 const ADDRESSES_MAX: usize = 16;
 const LOOKUP_TIME_MAX: Duration = Duration::from_secs(5);
 /// Time in which a node has to answer to count as reachable.
@@ -31,9 +31,9 @@ pub(super) async fn of_node(machine: &Machine, node: &Registry) -> PeerAddress {
         return peer;
     };
     let lookup = tokio::net::lookup_host((name, port));
-    // Behind a jump host, only that host may know the name.
+    // A failed lookup is no error: behind a jump host, only the jump host may know the name.
     if let Ok(Ok(found)) = tokio::time::timeout(LOOKUP_TIME_MAX, lookup).await {
-        // Such an address is the near end of a tunnel.
+        // A loopback address is the local end of a tunnel, and no address of the host.
         add_addresses(
             &mut peer,
             found.filter(|address| !address.ip().is_loopback()),
@@ -60,7 +60,7 @@ pub(super) fn complete(ticket: &mut Ticket, known: &[PeerAddress]) {
     }
 }
 
-/// Returns the ticket that a node of a context is, if it is one.
+/// Parses an entry of a context's `nodes` as a ticket. Returns `None` for other forms, such as HOST:PORT.
 pub(super) fn as_ticket(node: &str) -> Option<Ticket> {
     match node.parse() {
         Ok(Target::Ticket(ticket)) => Some(*ticket),

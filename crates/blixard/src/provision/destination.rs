@@ -25,7 +25,7 @@ pub(crate) struct SshFlags {
     jump: Option<String>,
 }
 
-/// A later command may run in another folder.
+/// Makes the path absolute, because it is saved for later commands, which may run in another folder.
 fn absolute_path(text: &str) -> std::io::Result<PathBuf> {
     std::path::absolute(text)
 }
@@ -38,7 +38,7 @@ fn jump_hosts(text: &str) -> Result<String, &'static str> {
 /// A host, such as `ada@attic`, `root@rack:2222` or `ssh://root@[fd77::11]:2222`, with the flags for its login.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Destination {
-    /// The text of the user.
+    /// The destination as the user typed it.
     text: String,
     /// User and host, without brackets and port.
     host: String,

@@ -241,7 +241,8 @@ impl Addition {
         let mut known = Vec::from_iter(tickets.flat_map(|ticket| ticket.peers));
 
         node.ask(async |client| {
-            // Only an admin may list tokens. So another role is refused before any host changes.
+            // This request only checks the caller's role. Only an admin may list tokens, so any other caller is refused
+            // before a host changes.
             client.tokens().await?;
             let cluster = client.cluster_without_digest(false).await?;
             let machines = self.connect(&cluster, &software).await?;
@@ -333,7 +334,7 @@ impl Addition {
             return self.output.show(members, text, numbers);
         };
 
-        // The error is the result of the command.
+        // With `-o json`, the error is the command's result. So the members go to standard error.
         text(members).lines().for_each(output::note);
         for error in errors {
             output::report_with_step(&text_of(&error), next_step_of(&error).as_ref());
@@ -409,7 +410,8 @@ async fn note_indirect_paths(client: &Client, machine: &Machine, member: &Member
     }
 }
 
-/// Replaces the tickets of a context, so that it outlasts the loss of its first host. Other nodes are the user's choice.
+/// Replaces the tickets of a context with `ticket`, so that the context still works after the loss of its first host.
+/// Entries in other forms are the user's choice, and stay. A context without a ticket gets none.
 fn update_context(name: &ContextName, ticket: &Ticket) -> anyhow::Result<()> {
     ContextFile::require()?.change(|contexts| {
         if let Some(entry) = contexts.contexts.get_mut(name) {

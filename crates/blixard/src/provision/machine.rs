@@ -23,7 +23,7 @@ const STAGING: &str = "/var/cache/blixard-install";
 struct Installation {
     is_package: bool,
     version: String,
-    /// Processes that systemd ends with the service.
+    /// `KillMode` of the systemd service. Only with `process` do guests survive a restart of the service.
     kill_mode: String,
 }
 
@@ -36,7 +36,7 @@ pub(crate) struct Machine {
     firewall: Option<String>,
     /// True if its settings name a cluster to join.
     pub(super) has_join_setting: bool,
-    /// Its node, if one has ever entered a cluster.
+    /// Registry file of the host's node. `None` if the host has never created or joined a cluster.
     pub(crate) node: Option<Registry>,
 }
 
@@ -188,7 +188,8 @@ impl Machine {
         self.step("upgrade", &variables).await.map(drop)
     }
 
-    /// Deletes software that was sent and will not be installed. After a failure, a later command deletes it.
+    /// Deletes software that was sent and will not be installed. Errors are ignored, because a later command deletes
+    /// leftovers.
     pub(crate) async fn discard(&self, staging: &str) {
         let _ = self.step("discard", &[("staging", staging)]).await;
     }
@@ -260,7 +261,7 @@ impl Machine {
         node.context("its service runs, but its data directory has no registry file")
     }
 
-    /// Makes a key an admin, in the name of the host's root.
+    /// Makes a key an admin, by running `blixard cluster grant` as root on the host.
     pub(super) async fn grant(&self, client: EndpointId, name: &str) -> anyhow::Result<()> {
         let variables = [("client", &*client.to_string()), ("name", name)];
         self.step("grant", &variables).await.map(drop)

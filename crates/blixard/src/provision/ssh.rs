@@ -32,7 +32,7 @@ const SSH_FAILED: i32 = 255;
 const COMMAND_TIME_MAX: Duration = Duration::from_secs(30 * 60);
 /// Most output of one command.
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;
-/// Size of the end of a command's errors that the user sees.
+/// Most bytes of a command's standard error that the user sees, counted from the end.
 const ERROR_BYTES_MAX: usize = 4096;
 /// Lines around the errors of a script. The host's login may print anything before and after them.
 const SCRIPT_BEGINS: &str = "blixard-script-begins";
@@ -41,7 +41,7 @@ const SCRIPT_ENDS: &str = "blixard-script-ends";
 const USER_MARK: &str = "blixard-user ";
 /// Attempts that a user has for the password of sudo.
 const PASSWORD_TRIES_MAX: usize = 3;
-/// Lines of a host's own words that an error shows.
+/// Most lines of a login's output that an error quotes.
 const WORDS_LINES_MAX: usize = 5;
 
 /// A login on a host, as root or as a user who may use sudo.
@@ -87,7 +87,8 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Returns the id of the user of the login. A login that runs no commands fails with its own words.
+    /// Returns the numeric id of the user of the login. If the login runs no commands, the error quotes what the host
+    /// has printed.
     async fn user_id(&self) -> anyhow::Result<String> {
         let script = enclosed(&format!("printf '\\n{USER_MARK}%s\\n' \"$(id -u)\""));
         let mut ended = self.execute("sh -s", script.as_bytes()).await?;
@@ -96,7 +97,7 @@ impl Connection {
             return Ok(id.trim().to_owned());
         }
 
-        // The banner of the server is among the errors, and a forced command prints to the output.
+        // Only standard output is quoted: a forced command prints there, while standard error has the server's banner.
         let words = last_lines(&ended.output, WORDS_LINES_MAX);
         if words.is_empty() && !ended.status.success() {
             return Err(self.failure(ended));
@@ -159,7 +160,8 @@ impl Connection {
         let (sudo, first_line) = match &self.way_to_root {
             WayToRoot::IsRoot => ("", String::new()),
             WayToRoot::Sudo => ("env LC_ALL=C sudo -n ", String::new()),
-            // With -k, sudo always reads the line, so the command never gets it.
+            // With -k, sudo ignores cached credentials. So it always reads the line with the password, and the command
+            // never gets that line.
             WayToRoot::SudoWithPassword(password) => {
                 ("env LC_ALL=C sudo -k -S -p '' ", format!("{password}\n"))
             }
@@ -201,7 +203,8 @@ impl Connection {
         command: &str,
         mut input: impl AsyncRead + Unpin,
     ) -> anyhow::Result<Ended> {
-        // The process of the shared connection may keep a pipe open after the command has ended.
+        // Standard error goes to a file, because the process of the shared connection may keep a pipe open after the
+        // command has ended.
         let errors = tempfile::tempfile_in(self.folder.path()).context("create a file for ssh")?;
         let mut ssh = self.ssh();
         ssh.args(["--", self.destination.host(), command]);
@@ -262,8 +265,8 @@ impl Drop for Connection {
     }
 }
 
-/// Returns a script whose errors can be told from those of the login. If it is cut off, it lacks its last brace, and so
-/// does nothing.
+/// Wraps a script so that marker lines separate its standard error from that of the login. The shell reads the whole
+/// group in braces before it runs any of it, so a truncated script does nothing.
 pub(super) fn enclosed(script: &str) -> String {
     format!(
         "{{\nprintf '\\n{SCRIPT_BEGINS}\\n' >&2\n(\n{script}\n)\nstatus=$?\nprintf '\\n{SCRIPT_ENDS}\\n' >&2\nexit $status\n}} </dev/null\n"

@@ -54,7 +54,7 @@ fn user_name(text: &str) -> Result<String, String> {
     Ok(text.to_owned())
 }
 
-/// Parses `NAME=VALUE`, or a name whose value this process has.
+/// Parses `NAME=VALUE`, or `NAME` alone, which takes its value from the environment of this process.
 fn variable(text: &str) -> Result<OsString, String> {
     let name = text.split_once('=').map_or(text, |(name, _)| name);
     let is_name = name.starts_with(|c: char| !c.is_ascii_digit())
@@ -167,7 +167,8 @@ pub(crate) struct Session {
     pub(super) access: Access,
     /// The command, or `None` for a shell.
     pub(super) command: Option<GuestCommand>,
-    /// The user's choice. Without one, only a shell on a terminal gets a terminal.
+    /// `Some` if the user gave `-t` or `-T`. With `None`, the guest allocates a terminal only for a shell whose
+    /// standard input is a terminal.
     pub(super) wants_terminal: Option<bool>,
     pub(super) has_no_input: bool,
     pub(super) forwards_agent: bool,

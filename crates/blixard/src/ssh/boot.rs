@@ -18,12 +18,12 @@ use crate::support::terminal::plain_text;
 
 /// Port on which no guest listens. Its refusal shows that the guest's network is up.
 pub(crate) const CLOSED_PORT: u16 = 9;
-/// Time between two attempts while a guest boots. It grows to a part of the time waited so far, up to a limit, so that
-/// a slow boot does not compete with the attempts.
+/// Shortest time between two attempts while a guest boots. The interval grows to the time waited so far, divided by
+/// `ATTEMPT_EVERY_PART`, and up to `ATTEMPT_EVERY_MAX`. So the attempts do not slow down a slow boot further.
 const ATTEMPT_EVERY: Duration = Duration::from_millis(100);
 const ATTEMPT_EVERY_PART: u32 = 50;
 const ATTEMPT_EVERY_MAX: Duration = Duration::from_secs(1);
-/// Time between two probes of a guest without a network, and the most open ones.
+/// Time between two probes of a guest without a network, and the most probes that are open at once.
 const PROBE_EVERY: Duration = Duration::from_millis(250);
 const PROBES_MAX: usize = 4;
 /// Usual time for the greeting of an ssh server, and for the refusal of a closed port.
@@ -44,7 +44,7 @@ const TAIL_BYTES: u64 = 4096;
 const TAIL_LINES: usize = 8;
 /// Longest end of a line that is shown.
 const LINE_BYTES_MAX: usize = 200;
-/// Time limit for reading it.
+/// Time limit for reading the end of the console log.
 const TAIL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A tunnel to an ssh server that has answered.
@@ -151,14 +151,15 @@ async fn attempt_until_greeted(
 
 /// Makes one attempt to reach the ssh server.
 ///
-/// A handshake with a guest without a network gets no answer, and QEMU repeats it seconds later. Many such attempts would
-/// reach the server at once, which then blocks the host. So a closed port is probed until the network is up.
+/// A TCP handshake with a guest whose network is not up gets no answer, and QEMU repeats it seconds later. Many such
+/// attempts would reach the ssh server at once, and the server would then block their source address. So a closed port
+/// is probed until the network is up. The attempt then returns `None`, and the caller makes a new one.
 async fn attempt(client: &Client, name: &VmName) -> Result<Option<Greeted>, ClientError> {
     let mut stream = Stream::new(client.tunnel_to_ssh(name).await?.into_inner());
     let network_came_up = async {
         sleep(ATTEMPT_EVERY).await;
         if has_network(client, name).await? {
-            // The server is slow.
+            // The network is up, so the server is only slow: keep waiting for its greeting.
             std::future::pending::<()>().await;
         }
         wait_for_network(client, name).await
@@ -193,8 +194,8 @@ pub(crate) async fn wait_for_network(client: &Client, name: &VmName) -> Result<(
     Ok(())
 }
 
-/// Says that the command waits, and shows the guest's last lines whenever it has been silent for long. `shown` gets the
-/// end of those lines in the log.
+/// Tells the user that the command waits, and shows the guest's last lines whenever the guest has been silent for long.
+/// Stores the log position after those lines in `shown`, so that the caller does not print them again.
 async fn report_progress(
     client: &Client,
     name: &VmName,
@@ -222,7 +223,7 @@ async fn report_progress(
         } else if since.elapsed() >= silence_max && shown.replace(tail.end) != Some(tail.end) {
             let silence_s = silence_max.as_secs();
             let text = tail.text();
-            // A slow guest pauses often.
+            // A slow guest pauses often, so each further note needs a longer silence.
             silence_max *= 2;
             output::note(&format!(
                 "VM {name} has been silent for {silence_s} s. It {text}\nstill waiting; {}",

@@ -9,8 +9,8 @@ use nix::sys::signal::Signal;
 /// Runs the line `$1` in the user's shell, and stays its parent. ssh reports every death by a signal as 255, but this
 /// shell turns it into 128 + N. The shell's own messages about the signal go nowhere.
 const PARENT: &str = r#"trap : HUP INT QUIT TERM; exec 3>&2 2>/dev/null; (exec "${SHELL:-sh}" -c "$1" 2>&3 3>&-); exit $?"#;
-/// Runs the line `$2` as user `$1`. `su` of util-linux would start a new session, which gets no signals. The VM of
-/// a container has a program of its own for this, because its image may have neither.
+/// Runs the line `$2` as user `$1`. Prefers `runuser`, because `su` of util-linux starts a new session, which gets no
+/// signals. The VM of a container has its own program `as-user`, because its image may have neither `runuser` nor `su`.
 const AS_USER: &str = r#"test -x /.blixard/libexec/as-user && exec /.blixard/libexec/as-user "$1" "$2"; command -v runuser >/dev/null && exec runuser -u "$1" -- /bin/sh -c "$2"; exec su -s /bin/sh -c "$2" "$1""#;
 /// Exit code of a shell for a command that cannot be run.
 const CANNOT_RUN: u8 = 126;
@@ -18,7 +18,8 @@ const CANNOT_RUN: u8 = 126;
 /// A command line for the guest's shell.
 pub(super) struct GuestCommand {
     line: Vec<u8>,
-    /// True if the user wrote the line. It may then be the path of a program instead.
+    /// True if the command is a single word with a slash that a shell would split or expand, such as `/opt/my app/run`.
+    /// If a file has exactly this path, the guest runs that file instead of the line.
     may_be_path: bool,
     /// Commands that run before the line.
     setup: Vec<u8>,
@@ -98,7 +99,8 @@ impl GuestCommand {
     }
 }
 
-/// Returns a line that sends a signal to the commands of the other sessions of its connection. It fails if there is none.
+/// Returns a command line that sends a signal to the commands of all other sessions of the same ssh connection. That
+/// line fails if no command got the signal.
 ///
 /// OpenSSH's client cannot send signals. The server starts each session as its own child, with its own process group.
 pub(super) fn signal_others(signal: Signal) -> String {

@@ -51,7 +51,7 @@ const LAST_LINE: &str = "Match all";
 pub(crate) fn print(node: &NodeAddress) -> anyhow::Result<()> {
     let section = section(node)?;
     let earlier = appended_file();
-    // This also reserves the space for the move.
+    // If the output is appended to a file, this also reserves the disk space for rewriting that file below.
     output::print(format!("\n{section}").as_bytes())?;
 
     let Some((file, path, earlier)) = earlier else {
@@ -97,7 +97,7 @@ fn section(node: &NodeAddress) -> anyhow::Result<String> {
             "ProxyCommand {own} vm ssh-proxy --timeout {}s %h",
             BOOT_TIME.as_secs()
         ),
-        // The proxy command ends first, and says why.
+        // Longer than the proxy command's own limit, so that the proxy command ends first and prints the reason.
         format!("ConnectTimeout {}", 2 * BOOT_TIME.as_secs()),
     ];
     let all = indented(all, &[&HOST_OPTIONS[..], &OVERRIDES].concat());
@@ -228,7 +228,8 @@ fn with_section(configuration: &str, section: &str) -> String {
         + "\n"
 }
 
-/// Finds a section that this command has printed. One with further lines is the user's own by now, and stays.
+/// Finds a section that this command has printed earlier. If the user has added lines to a section, it is not returned,
+/// and so stays in the file.
 fn earlier_section(lines: &[&str]) -> Option<std::ops::RangeInclusive<usize>> {
     let printed = [
         "Host *.blixard",

@@ -1,7 +1,7 @@
 //! Chooses the keys of a login.
 //!
-//! Root logs in with a key that follows from the user's client key, and a certificate from the cluster. Other users log
-//! in with their own ssh keys.
+//! Root logs in with a key that is derived from the user's client key, and a certificate from the cluster. Other users
+//! log in with their own ssh keys.
 
 use std::path::{Path, PathBuf};
 
@@ -50,7 +50,8 @@ pub(super) async fn prepare(
     }
     let folder = folder(node)?;
     fetch_certificate(client, &folder, vm).await?;
-    // Few guests let root log in with a password, but many ask for one after they have refused the certificate.
+    // Allows only one password prompt. Few guests let root log in with a password, but many ask for it after they have
+    // refused the certificate.
     Ok([
         root_options(&folder)?,
         vec!["NumberOfPasswordPrompts 1".to_owned()],
@@ -126,7 +127,7 @@ pub(crate) async fn for_plain_ssh(
     named: Option<PathBuf>,
 ) -> anyhow::Result<()> {
     let folder = named.map_or_else(|| folder(node), Ok)?;
-    // The files of the folder are replaced.
+    // Files in the folder will be overwritten, so it must look like a folder that this program has chosen.
     if !folder.parent().is_some_and(|all| all.ends_with(FOLDERS)) {
         let text = format!("{} is no folder of logins", folder.display());
         let next_step = "write the configuration again with `blixard ssh-config`";
@@ -143,7 +144,7 @@ pub(super) fn root_options(folder: &Path) -> anyhow::Result<Vec<String>> {
     Ok(vec![
         format!("IdentityFile \"{folder}/key\""),
         format!("CertificateFile \"{folder}/%h-cert.pub\""),
-        // A server gives up after six keys, which an agent may have.
+        // A server gives up after six keys, and an ssh-agent may offer that many before this key.
         "IdentitiesOnly yes".to_owned(),
     ])
 }

@@ -40,7 +40,8 @@ use signals::Signals;
 const SSH_FAILED: i32 = Exit::NoLogin as i32;
 /// Time for ssh to restore the terminal after its connection has ended.
 const END_TIME: Duration = Duration::from_secs(2);
-/// Time in which the last message of ssh leaves this process. Without it, the guest logs a reset.
+/// Wait after ssh has ended, so that its last message still leaves through the tunnel. Without the wait, the guest logs
+/// a connection reset.
 const LAST_MESSAGE_TIME: Duration = Duration::from_millis(5);
 /// Time limit for sending a signal to the guest's command.
 const SIGNAL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -85,14 +86,18 @@ async fn supervise(client: &Client, node: &NodeAddress, session: &Session) -> an
         ssh.args(["--", &to.host()]).args(line);
     })?;
 
+    // The last signal that was forwarded to the guest's command.
     let mut passed = None;
     loop {
         let (signal, is_repeated) = tokio::select! {
-            // A shell without a command has no parent that reports its signal.
+            // ssh exits with 255 if a signal has ended the guest's program. For a command, the wrapper `PARENT` of
+            // `command.rs` reports 128 + N instead. A plain shell has no wrapper, so the code is computed here from the
+            // forwarded signal.
             code = ssh.wait() => return code.map(|code| passed.filter(|_| code == SSH_FAILED).map_or(code, code_of)),
             received = signals.next() => received,
         };
-        // A terminal in the guest gets its keys directly, and a hangup when the connection ends.
+        // Forwards the signal, and turns a second Ctrl-C into SIGKILL. An interactive terminal needs neither: the guest
+        // gets its keys directly, and a hangup when the connection ends.
         if !(has_terminal && std::io::stdin().is_terminal()) {
             let is_passed = tokio::select! {
                 is_passed = ssh.signal_command(if is_repeated { Signal::SIGKILL } else { signal }) => is_passed,
@@ -136,6 +141,7 @@ struct Ssh {
     process: Child,
     to: Destination,
     folder: TempDir,
+    /// Task that copies bytes between the socket of ssh and the tunnel.
     carrier: AbortOnDropHandle<()>,
     /// Reason why the connection ended while ssh still needed it.
     loss: Arc<OnceLock<String>>,
@@ -226,7 +232,7 @@ impl Ssh {
         };
         tokio::time::sleep(LAST_MESSAGE_TIME).await;
 
-        // ssh creates its log first of all.
+        // ssh creates its log before anything else, so a missing log means that ssh did not start.
         let log = std::fs::read(self.folder.path().join(LOG));
         let code = status
             .code()
@@ -278,7 +284,8 @@ fn ssh_command() -> Command {
         "trap '' HUP INT QUIT TERM; exec ssh -F /dev/null \"$@\"",
         "sh",
     ]);
-    // The VM of a container runs the lines of other clients in the container. Other servers ignore this variable.
+    // With this variable, the VM of a container runs the command line with its own shell, as the wrappers of
+    // `command.rs` need. It runs the lines of other ssh clients in the container. Other servers ignore the variable.
     command.args(["-o", "SetEnv BLIXARD_CLIENT=1"]);
     // ssh runs its proxy command with this shell.
     command.env("SHELL", "/bin/sh").kill_on_drop(true);

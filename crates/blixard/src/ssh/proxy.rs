@@ -18,7 +18,8 @@ use tokio::net::unix::pipe;
 use super::boot::{self, Greeted};
 use crate::support::tunnel::reason;
 
-/// Time in which ssh ends by itself, if it was the first to end the connection.
+/// Wait before a broken tunnel is recorded as a loss. If ssh itself has ended the connection, ssh exits within this
+/// time.
 const OWN_END_TIME: Duration = Duration::from_secs(1);
 
 /// Gives ssh a connection to a socket, as its option `ProxyUseFdpass` asks.
@@ -78,7 +79,8 @@ async fn pass(
     }
     let progress = Progress::default();
     let has_closed = OnceLock::new();
-    // ssh does not use half-closed connections, and the shutdown of a pipe does nothing.
+    // Turns the end of the guest's bytes into an error, so that `carry` ends both directions at once. ssh does not use
+    // half-closed connections, and would not see the end otherwise, because the shutdown of a pipe does nothing.
     let check_end = async {
         has_closed.get_or_init(|| ());
         Err(io::ErrorKind::UnexpectedEof.into())

@@ -1,6 +1,8 @@
 //! `blixard cluster rotate-logins`: replaces the login secret, and gives each running guest its new authority over ssh.
 //!
-//! The first login adds the new authority. The second one already uses it, and removes the earlier ones.
+//! An authority is the public key of an ssh certificate authority in root's `authorized_keys`. The command logs in to
+//! each guest twice. The first login adds the new authority. The second login already uses that authority, and removes
+//! the earlier ones.
 
 use std::process::Stdio;
 use std::time::Duration;

@@ -11,7 +11,8 @@ use nix::sys::signal::{Signal, killpg};
 use rustix::process::{WaitId, WaitIdOptions, waitid};
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Time in which a signal counts only once. `timeout` sends each to the process and to its group.
+/// Time in which a signal counts only once. The program `timeout` sends each signal twice: to the process and to its
+/// group.
 const DUPLICATE_TIME: Duration = Duration::from_millis(100);
 
 /// The signals that end a program by default.
@@ -48,7 +49,8 @@ impl Signals {
         loop {
             let signal = self.received.select_next_some().await;
             let earlier = self.last.filter(|(earlier, _)| *earlier == signal);
-            // A duplicate does not extend this time, because a key that is held repeats faster.
+            // A duplicate does not restart `DUPLICATE_TIME`. A held Ctrl-C repeats faster than that, and would never
+            // count as a second one.
             if earlier.is_none_or(|(_, at)| at.elapsed() > DUPLICATE_TIME) {
                 self.last = Some((signal, Instant::now()));
                 return (signal, signal == Signal::SIGINT && earlier.is_some());

@@ -53,7 +53,8 @@ impl Confirmation {
         self.ask(question).await
     }
 
-    /// Returns true if [`Self::ask`] would ask. Otherwise, a command need not find out what it gives up.
+    /// Returns true if [`Self::ask`] would ask. If not, a command can skip finding out which losses the question would
+    /// list.
     pub(crate) fn will_ask(self) -> bool {
         !self.yes && has_terminal()
     }

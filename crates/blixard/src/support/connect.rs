@@ -101,7 +101,8 @@ impl NodeAddress {
         self.project.as_ref()
     }
 
-    /// Returns the project in which a new role holds. A variable or context must not choose that unseen.
+    /// Returns the project in which a new role holds, or `None` for the whole cluster. Only `--project` may choose it.
+    /// Fails if a variable or context chooses a project, because the user could overlook that.
     pub(crate) fn project_of_role(&self, client: &Client) -> anyhow::Result<Option<ProjectName>> {
         match client.chosen_project().filter(|_| self.project.is_none()) {
             Some(project) => {
@@ -275,7 +276,8 @@ impl NodeAddress {
         &self,
         act: impl AsyncFnOnce(&Client) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
-        // About a hundred commands get their own copy of this function, so all other steps are outside of it.
+        // The compiler makes a copy of this generic function for about a hundred commands. To keep the program small,
+        // all other steps are in functions that are not generic.
         let connection = self.connect().await?;
         let result = act(&connection.client).await;
         let context = connection.close().await;
@@ -359,7 +361,7 @@ fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// Returns the key and the nodes of the variable, if it is set.
+/// Returns the key and the nodes in `BLIXARD_KEY`, if that variable is set.
 pub(crate) fn key_ticket() -> anyhow::Result<Option<KeyTicket>> {
     let invalid = |error| {
         let failure = Failure::usage(format!("{KEY_VARIABLE}: {error}"));
@@ -369,7 +371,7 @@ pub(crate) fn key_ticket() -> anyhow::Result<Option<KeyTicket>> {
     Ok(ticket.transpose()?)
 }
 
-/// Returns the key with which commands act: that of the variable, or else the one in the user's state folder.
+/// Returns the key with which commands act: that of `BLIXARD_KEY`, or else the key in the user's state folder.
 pub(crate) fn client_key() -> anyhow::Result<SecretKey> {
     match key_ticket()? {
         Some(ticket) => Ok(ticket.key()),
@@ -397,7 +399,7 @@ fn with_context_of_request(error: anyhow::Error, context: Option<ContextName>) -
 }
 
 async fn open(choice: &Choice) -> anyhow::Result<Client> {
-    // A job with a key needs no state folder.
+    // With `BLIXARD_KEY`, as in a CI job, the command needs no state folder.
     let peers = match key_ticket()? {
         Some(ticket) if choice.nodes.is_empty() => {
             let client = Client::open(ticket.key(), ticket.peers().to_vec()).await;
@@ -425,7 +427,7 @@ async fn open(choice: &Choice) -> anyhow::Result<Client> {
 /// Tells the user, once, that the command uses a node's last known state.
 fn note_stale(node: NodeId) {
     static NOTED: Once = Once::new();
-    // A console has put its terminal into raw mode.
+    // A console may have put the terminal into raw mode, in which a line also needs a carriage return.
     let end = if std::io::stderr().is_terminal() {
         "\r"
     } else {

@@ -1,4 +1,4 @@
-//! Files of this host for images from a node, and the path that stands for standard input or output.
+//! Writes an image that is downloaded from a node to a local file, or to standard output for the path `-`.
 
 use std::io::{self, IsTerminal};
 use std::path::Path;

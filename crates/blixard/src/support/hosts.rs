@@ -17,7 +17,8 @@ pub(crate) use blixard_client::internal::{Directory, UnknownHost};
 
 /// Variable that makes all output name nodes by their numbers, for scripts that read tables.
 const NUMBERS_VARIABLE: &str = "BLIXARD_HOST_NUMBERS";
-/// Stands for a name until the directory is loaded. No command runs with it.
+/// Node id that parsers return for a host name until the directory is loaded. The command line is then parsed again, so
+/// no command runs with this id.
 const PLACEHOLDER: NodeId = NodeId(u64::MAX);
 
 static DIRECTORY: RwLock<Option<Arc<Directory>>> = RwLock::new(None);

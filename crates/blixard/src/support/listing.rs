@@ -81,6 +81,7 @@ pub(crate) async fn for_each<Item>(
         // An interruption or a closed output ends the whole command.
         match exit_of(&error) {
             Exit::Interrupted => return Err(error),
+            // Only a closed output has the exit code of success.
             Exit::Success => return Err(last_error.unwrap_or(error)),
             _ => {}
         }

@@ -49,8 +49,9 @@ impl<W: Write> Write for WithoutTickets<W> {
     }
 }
 
-/// Applies what a filter says of the crate `blixard_node` to all of Blixard's crates: in release 0.1.0 it held most of
-/// them. A filter matches the beginning of a target.
+/// Rewrites a log filter so that its directives for the crate `blixard_node` apply to all of Blixard's crates. In
+/// release 0.1.0, that crate had most of their code. The prefix `blixard_` suffices, because a filter matches the
+/// beginning of a target.
 fn current_targets(filter: &str) -> String {
     let directives: Vec<String> = filter.split(',').map(current_directive).collect();
     directives.join(",")
@@ -59,7 +60,7 @@ fn current_targets(filter: &str) -> String {
 fn current_directive(directive: &str) -> String {
     match directive.trim() {
         "blixard_node" => "blixard_".to_owned(),
-        // As the name of a target, this word would silence the log.
+        // `warning` is no level. It would be read as the name of a target, which would silence all other targets.
         word if word.eq_ignore_ascii_case("warning") => "warn".to_owned(),
         _ => directive.replace("blixard_node=", "blixard_="),
     }
@@ -98,7 +99,7 @@ pub(crate) fn start(
                 .boxed()
         }
     };
-    // Without a node in this process, the layer keeps only the first few lines.
+    // `StoredLog` is the log in the data directory. Without a node in this process, it keeps only the first few lines.
     #[cfg(feature = "node")]
     let layer = layer.and_then(blixard_node::StoredLog);
     let log = tracing_subscriber::registry().with(layer.with_filter(filter));

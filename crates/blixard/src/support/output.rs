@@ -119,7 +119,8 @@ impl Output {
         let _ = self.show(&result, |_| String::new(), |_| Vec::<String>::new());
     }
 
-    /// Tells programs of a file that a command has written. People get no line, and standard output is no such file.
+    /// Reports a file that a command has written, as JSON, YAML or a name. Prints nothing in the table format, or if
+    /// the file is `-`.
     pub(crate) fn show_written(self, file: &std::path::Path, bytes: u64) -> anyhow::Result<()> {
         if file.as_os_str() == "-" {
             return Ok(());
@@ -279,7 +280,8 @@ pub(crate) fn for_people(text: &Text) -> String {
     clean(&earlier_names::replaced(&hosts::with_names(text)))
 }
 
-/// Does the same for a reason or advice that the API has as a plain string. Never pass the text of a user.
+/// Like `for_people`, for a reason or advice that the API has as a plain string. Words such as `node 2` become names of
+/// hosts, so never pass text that a user has written.
 pub(crate) fn sentence(released: impl ToString) -> String {
     for_people(&Text::from_released(&released.to_string()))
 }

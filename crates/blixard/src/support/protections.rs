@@ -1,4 +1,4 @@
-//! Says which protections a command ends, before it changes anything.
+//! Tells the user which protections of VMs a command would end, before the command changes anything.
 
 use blixard_api::Client;
 pub(crate) use blixard_client::internal::{ended_by, outline};

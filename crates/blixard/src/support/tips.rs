@@ -1,4 +1,5 @@
-//! Finds the command that a user has meant by a word of another program, or by a command of another group.
+//! Suggests a command for an unknown word on the command line. The word may be what another program calls the command,
+//! or a command of another group.
 
 use std::ffi::OsString;
 
@@ -8,7 +9,8 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 /// Most tips for a word that several groups have.
 const TIPS_MAX: usize = 3;
 
-/// Words with one meaning. A group has at most a few of each line, and the first of those is meant.
+/// Lists of words with the same meaning. If a group has several commands of one list, the first in the list is
+/// suggested.
 const SYNONYMS: &[&[&str]] = &[
     &[
         "create", "add", "import", "new", "make", "launch", "init", "define",
@@ -122,7 +124,8 @@ fn tips_for(root: &Command, words: &[&str], unknown: &str) -> Vec<String> {
 
     let top = match group.get_name() {
         name if name == root.get_name() => meant_at_top(root, unknown, rest.next()),
-        // This command runs a node, and other programs list their hosts by it.
+        // `blixard node` runs a node, but in other programs `node list` lists the hosts. So `blixard host` is
+        // suggested.
         "node"
             if root
                 .find_subcommand("host")
@@ -148,7 +151,8 @@ fn tips_for(root: &Command, words: &[&str], unknown: &str) -> Vec<String> {
     elsewhere
 }
 
-/// Gives the error about an unknown word the command that is meant, in place of those that only look alike.
+/// Adds these tips to clap's error about an unknown word. They replace clap's own suggestions, which only have a
+/// similar spelling.
 pub(crate) fn with_tips(mut error: clap::Error, root: &Command, words: &[OsString]) -> clap::Error {
     let context = match error.kind() {
         ErrorKind::InvalidSubcommand => ContextKind::InvalidSubcommand,

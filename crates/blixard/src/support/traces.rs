@@ -81,7 +81,8 @@ impl Traces {
         let url = outbound::with_path(&outbound::http_url(endpoint)?, PATH);
         let exporter = SpanExporter::builder()
             .with_http()
-            // The collector has the whole URL, so that no error of the library can show a password.
+            // The library gets only the origin, so that none of its errors can show a password. `Collector` has the
+            // whole URL.
             .with_endpoint(url.origin().ascii_serialization())
             .with_http_client(Collector {
                 url,
@@ -160,7 +161,8 @@ struct CollectorState {
     client: Option<Client>,
     /// Time before which the collector wants no request.
     paused_until: Option<Instant>,
-    /// Status of the last failure, if the collector answered. Failures are reported when it changes.
+    /// `Some` while exports fail, with the HTTP status if the collector has answered. A failure is reported only when
+    /// this value changes.
     failing: Option<Option<StatusCode>>,
 }
 
@@ -168,6 +170,7 @@ impl Collector {
     fn export(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let mut state = self.state.lock();
         let mut answer = Response::builder();
+        // During the pause that the collector has asked for, this answers in its place, and sends no request.
         if let Some(end) = state.paused_until
             && let Some(wait) = end.checked_duration_since(Instant::now())
         {
@@ -181,7 +184,7 @@ impl Collector {
             .enable_all()
             .build()?;
         let posted = runtime.block_on(self.post(&mut state.client, request));
-        // A lookup in the DNS may still block.
+        // A DNS lookup may still block a thread, and dropping the runtime would wait for it.
         runtime.shutdown_background();
         let Err(error) = posted else {
             state.failing = None;

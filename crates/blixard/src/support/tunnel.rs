@@ -1,4 +1,4 @@
-//! Words the end of a tunnel to a guest, for `vm forward` and for ssh.
+//! Error messages for a broken tunnel to a guest, for `vm forward` and for ssh.
 
 use anyhow::anyhow;
 use blixard_transport::tunnel::{Broken, Cut};

@@ -54,7 +54,8 @@ pub(super) async fn run(
     resized: &mut tokio::signal::unix::Signal,
 ) -> anyhow::Result<Option<String>> {
     let OpenptyResult { master, slave } = openpty(None, None).context("open a pseudo-terminal")?;
-    // Unlike the original, a copy is not inherited.
+    // `try_clone` sets close-on-exec, which `openpty` does not. So the command inherits only its three standard
+    // streams.
     let [master, slave] = [master, slave].map(|end| end.try_clone());
     let master = master?;
     let slave = slave?;
@@ -100,7 +101,8 @@ pub(super) async fn run(
             }
             bytes = input.recv() => {
                 let Some(bytes) = bytes.filter(|bytes| !bytes.contains(&LEAVE)) else { return Ok(None) };
-                // The kernel sends signals only for a controlling terminal.
+                // The pseudo-terminal is not the command's controlling terminal, so the kernel does not turn Ctrl-C
+                // into SIGINT.
                 if bytes.contains(&INTERRUPT) && termios::tcgetattr(&master)?.local_modes.contains(LocalModes::ISIG) {
                     group.signal(Signal::SIGINT);
                 }

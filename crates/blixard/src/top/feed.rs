@@ -110,7 +110,7 @@ fn reason(error: ClientError) -> String {
     format!("{:#}", anyhow::Error::from(error))
 }
 
-/// Notices that some data has changed.
+/// Subscription to a node's notices that some data has changed.
 struct Notices {
     of: Followed,
     node: Option<NodeId>,
@@ -222,7 +222,7 @@ async fn follow_status(switch: watch::Sender<Client>, send: mpsc::Sender<Update>
         before = Some(cluster);
         failures = 0;
         if !has_leader {
-            // This node may be the only one that is cut off.
+            // Tries another node: this node may be the only one that is cut off from the leader.
             client.switch_node().await;
             switch.send_replace(client);
             notices = Notices::new(Followed::Cluster, None);
@@ -245,8 +245,10 @@ async fn follow_events(mut clients: watch::Receiver<Client>, send: mpsc::Sender<
         let client = clients.borrow_and_update().clone();
         match client.watch_events(&EventFilter::default(), after).await {
             Ok(events) => {
+                // An empty update clears the dashboard's notice of an earlier failure.
                 let _ = send.send(Update::Events(Ok(Vec::new()))).await;
-                // A node that is cut off keeps the stream open but gets no events, so the stream ends with a switch.
+                // A node that is cut off keeps the stream open but gets no events. So the stream is ended when
+                // `follow_status` switches to another node.
                 let mut chunks = std::pin::pin!(
                     events
                         .take_until(clients.changed())

@@ -23,7 +23,7 @@ const GAP: u16 = 2;
 /// Heights that a bar can have within one row.
 const LEVELS_PER_ROW: u64 = 8;
 
-/// Owner of figures.
+/// Node or VM whose metrics are shown.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Subject {
     Node(NodeId),

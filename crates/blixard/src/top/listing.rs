@@ -216,7 +216,7 @@ impl Listing {
             .min(self.rows.len().saturating_sub(1));
     }
 
-    /// Makes the next rows begin with the first one selected.
+    /// Forgets the selected row, so that the next `show` selects the first row.
     pub(super) fn forget_selection(&mut self) {
         self.rows.clear();
         self.selected = 0;

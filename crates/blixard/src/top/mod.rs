@@ -137,7 +137,8 @@ impl Top {
             let draw_at = self.draw_at.filter(|_| !is_writing);
             let mut keys = Vec::new();
             tokio::select! {
-                // The rest of a sequence that has arrived comes before the timeout of its ESC.
+                // Input is polled before the ESC timeout. So if the rest of a control sequence has arrived, its ESC is
+                // not taken for the key.
                 biased;
                 () = any_of(&mut self.signals) => return Ok(Exit::Interrupted),
                 written = self.terminal.written(), if is_writing => written?,

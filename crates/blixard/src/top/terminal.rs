@@ -161,7 +161,7 @@ impl Terminal {
     pub(super) async fn close(mut self) {
         if self.mode.end() {
             self.write(LEAVE.to_owned());
-            // A terminal that is gone or stalled cannot be told.
+            // Errors are ignored: if the terminal is gone or stalled, no message can be shown.
             let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.written()).await;
         }
     }

@@ -135,7 +135,7 @@ pub(super) enum Files<'a> {
     Guest(&'a Sftp),
 }
 
-/// An open file. That of a guest must be closed.
+/// An open file. A guest's file needs a call of `close`, because dropping it leaves its handle open on the server.
 pub(super) enum File<'a> {
     Local(fs::File),
     Guest(&'a Sftp, Bytes),
@@ -264,7 +264,8 @@ impl<'a> Files<'a> {
         let request = match sftp.extended("posix-rename@openssh.com") {
             Some(request) => request,
             None => {
-                // The protocol's own request replaces nothing, and reports it if this fails.
+                // The plain rename of SFTP does not replace an existing file, so that file is removed first. If the
+                // removal fails, the rename reports the error.
                 let _ = self.remove(to).await;
                 Request::new(Op::Rename)
             }

@@ -137,6 +137,7 @@ pub(crate) async fn run(node: &NodeAddress, arguments: CopyArgs) -> anyhow::Resu
         }
         let is_complete = copied.is_ok() && outcome.failures.get() == 0;
         for guest in guests {
+            // A lost connection matters only as the cause of an incomplete copy.
             guest.close().await.or_else(|error| if is_complete { Ok(()) } else { Err(error) })?;
         }
         copied?;
@@ -244,7 +245,8 @@ async fn copy_all(
                 outcome.record(copier.overwrite(&source, attributes.bytes, path).await);
             }
             (Some(Kind::File), Kind::File, _) => {
-                // The user has named this link, as /etc/resolv.conf often is one.
+                // The target may be a link, as /etc/resolv.conf often is. The user has named it, so it is followed, and
+                // the file behind it is replaced.
                 let file = to
                     .files
                     .resolve(path)

@@ -54,7 +54,8 @@ impl Place {
     }
 }
 
-/// Returns the sources and the target. A word that names an existing file is local, if another path is in a VM.
+/// Returns the sources and the target. A word with a colon that names an existing local file counts as local, provided
+/// that another word can only be a path in a VM.
 pub(super) fn parse(
     words: &[OsString],
     exists: impl Fn(&Path) -> bool,

@@ -147,6 +147,7 @@ impl Sftp {
     ) -> io::Result<Self> {
         let mut output = BufReader::with_capacity(PACKET_BYTES_MAX as usize, output);
         input
+            // The first packet of each side has the version in place of the request id.
             .write_all(&Request::new(Op::Init).packet(VERSION))
             .await
             .map_err(|_| lost())?;

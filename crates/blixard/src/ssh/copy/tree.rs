@@ -140,7 +140,8 @@ impl Copier<'_> {
                 .await
                 .map_err(self.to.failed("create", target))?,
             Some(existing) if existing.mode & PRIVATE_FOLDER != PRIVATE_FOLDER => {
-                // An earlier copy made it read-only. If this fails, so do its files.
+                // The folder is read-only, as after an earlier copy, so it is made writable for now. If this fails, the
+                // copy of each file in it reports an error.
                 let _ = files
                     .set_attributes(
                         target,
@@ -155,7 +156,7 @@ impl Copier<'_> {
         }
 
         let copied = self.copy_content(source, target).await;
-        // Each new entry changes the folder's time.
+        // The attributes are set last, because each new entry changes the folder's modification time.
         files
             .set_attributes(target, &attributes)
             .await
@@ -178,7 +179,8 @@ impl Copier<'_> {
             self.copy(source.join(&name), attributes, target.join(&name))
         };
 
-        // A hostile guest may list one name as a link and as a folder. The link then exists when the folder is checked.
+        // Folders are copied last. A hostile guest may list one name as a link and as a folder. In this order the link
+        // already exists when the folder is checked, so the folder is refused and nothing is written through the link.
         futures::stream::iter(others)
             .for_each_concurrent(FILES_MAX, copy)
             .await;
