@@ -11,7 +11,8 @@ use blixard_runtime::damage::Damage;
 use blixard_transport::TicketError;
 use serde::{Serialize, Serializer};
 
-/// Variable with a key and the addresses of nodes, which replaces the state folder.
+/// Environment variable with a client's key and the addresses of nodes. If it is set, it replaces the user's state
+/// folder.
 pub(crate) const KEY_VARIABLE: &str = "BLIXARD_KEY";
 
 /// Returns true if the key of this command comes from its environment.
@@ -102,7 +103,7 @@ pub(crate) enum Exit {
 }
 
 impl Exit {
-    /// Returns the code of an error with this exit code about which no more is known.
+    /// Returns the `ErrorCode` for an error with this exit code that has no more specific code.
     fn general_code(self) -> ErrorCode {
         match self {
             Self::Usage => ErrorCode::InvalidRequest,
@@ -164,7 +165,7 @@ impl Failure {
         Self::new(Exit::Usage, message)
     }
 
-    /// Replaces the general code of the exit code.
+    /// Sets a more specific `ErrorCode` than the default for the exit code.
     pub(crate) fn code(mut self, code: ErrorCode) -> Self {
         self.code = code;
         self
@@ -229,7 +230,7 @@ pub(crate) fn exit_of(error: &anyhow::Error) -> Exit {
     Exit::Failure
 }
 
-/// Returns the fault of a node, if that is what a cause is.
+/// Returns the `Fault` if `cause` is an error that a node has answered with.
 fn as_fault<'a>(cause: &'a (dyn std::error::Error + 'static)) -> Option<&'a Fault> {
     match cause.downcast_ref()? {
         ClientError::Fault(fault) => Some(fault),
@@ -246,7 +247,8 @@ pub(crate) fn text_of(error: &anyhow::Error) -> Text {
         }
         text.append(&match as_fault(cause) {
             Some(fault) => fault.message_text(),
-            // Other errors may quote the reason of a VM or an operation.
+            // Other errors are plain strings, but may quote a reason that mentions hosts, as in `node 2`.
+            // `from_released` finds these mentions.
             None => Text::from_released(&cause.to_string()),
         });
     }
@@ -260,6 +262,7 @@ pub(crate) fn next_step_of(error: &anyhow::Error) -> Option<Text> {
         .chain()
         .find_map(as_fault)
         .and_then(Fault::next_step_text);
+    // If the advice comes from a node's fault, the fault's own `Text` already marks the hosts that it mentions.
     match of_fault {
         Some(text) if text.to_string() == next_step => Some(text),
         _ => Some(Text::from_released(&next_step)),
@@ -375,7 +378,8 @@ impl ErrorView {
             }
         }
 
-        // Without a leader, the advice of the message alone does not help.
+        // If the next step only repeats the end of the message, it does not help in a cluster without a leader. The
+        // general advice for the error's code replaces it.
         if exit == Exit::NoLeader
             && let Some(general) = next_step_for(view.code)
             && view.next_step.is_some()

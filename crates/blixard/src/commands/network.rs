@@ -119,12 +119,12 @@ Without sudo, use `blixard vm forward`.")]
     },
 }
 
-/// Answer of the cluster's state, with the path between the two nodes.
+/// Result of `net explain`: the verdict of the cluster's rules, and the path between the nodes of the two VMs.
 #[derive(Debug, serde::Serialize)]
 struct Explained {
     #[serde(flatten)]
     reach: Reachability,
-    /// Result of a ping between the nodes; `null` unless they differ.
+    /// Result of a ping between the two nodes. `None` unless the VMs are on different nodes and the ping succeeded.
     path: Option<String>,
 }
 

@@ -95,7 +95,7 @@ The URL for email is smtp://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS.")]
     },
 }
 
-/// Returns a parser for the words of some values.
+/// Returns a parser that accepts the `word` of each value in `all`.
 fn one_of<T: Copy + Send + Sync + 'static, const N: usize>(
     all: [T; N],
     word: fn(T) -> &'static str,
@@ -113,7 +113,8 @@ fn read_url(url: String) -> anyhow::Result<String> {
         return Ok(url);
     }
     let mut bytes = Vec::new();
-    // UTF-16 takes two bytes for each character. The cluster rejects a URL that is too long.
+    // The bound is generous, because UTF-16 takes two bytes for each character. A URL that is cut off here is still too
+    // long, so the cluster rejects it.
     let mut input = std::io::stdin().take(4 * RECIPIENT_URL_BYTES_MAX as u64);
     input
         .read_to_end(&mut bytes)
@@ -272,7 +273,8 @@ async fn test(client: &Client, name: Option<RecipientName>, output: Output) -> a
     }
 }
 
-/// Tests a recipient, and waits for as long as the leader waits for its server.
+/// Tests a recipient. The fault `Unknown` says that the leader is still waiting for the recipient's server, so the
+/// request is repeated until the test has an outcome.
 async fn test_one(client: &Client, name: &RecipientName) -> Result<(), ClientError> {
     let mut is_noted = false;
     loop {

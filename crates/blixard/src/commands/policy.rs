@@ -126,7 +126,7 @@ impl Definition {
         Ok(client.put_policy(&request).await?)
     }
 
-    /// Applies the flags to the present policy, and again if another client has changed the policy meanwhile.
+    /// Applies the flags to the present policy. Starts over if another client has changed the policy meanwhile.
     async fn set(
         &self,
         client: &Client,

@@ -206,7 +206,7 @@ fn table(views: &[PoolView]) -> Table {
     table
 }
 
-/// Describes the pool of a disk, with the copies that are not there yet.
+/// Describes the pool of a disk, and each copy of the disk that has yet to move into that pool.
 pub(super) fn disk_text(view: &DiskPoolView) -> String {
     let mut parts = vec![view.name.to_string()];
     parts.extend(view.problem.as_ref().map(output::sentence));

@@ -206,7 +206,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     .await
 }
 
-/// Returns the four sums of a project, each with its limit if it has one.
+/// Formats a project's use of VMs, vCPUs, memory and disk, each with its limit if there is one.
 fn sums(view: &ProjectView) -> [String; 4] {
     let used = &view.used;
     let limits = &view.definition;

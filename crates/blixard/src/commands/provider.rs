@@ -12,7 +12,8 @@ use crate::support::replacement;
 
 /// Name under which configurations find the provider.
 const SOURCE: &str = "localhost/blixard/blixard";
-/// Version and content of the plugin. Lock files have its hash, so neither changes with a release of Blixard.
+/// Version and content of the plugin. OpenTofu's lock files record the plugin's version and hash, so neither constant
+/// may change with a release of Blixard.
 const VERSION: &str = "1.0.0";
 const SCRIPT: &str = "#!/bin/sh\nexec blixard provider serve\n";
 

@@ -45,7 +45,8 @@ pub(super) async fn run(node: NodeAddress, args: RelayArgs) -> anyhow::Result<()
     };
 
     let listener = Arc::new(relay::listen(args.bind.ip(), args.bind.port()).await?);
-    // Listener for this process itself, which does not know the public address of the relay.
+    // This process's own client may reach the cluster only through this relay. It does not know the relay's public
+    // address, so it gets a listener on the loopback address.
     let inner = Arc::new(relay::listen(Ipv4Addr::LOCALHOST.into(), 0).await?);
     let own = format!(
         "http://{}",

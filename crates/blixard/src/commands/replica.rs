@@ -27,6 +27,7 @@ impl FailoverArgs {
     ) -> anyhow::Result<FailoverView> {
         let mut request = FailOver::default();
         request.to = self.to;
+        // Without `is_confirmed`, the request changes nothing, and returns what it would do.
         let plan = client.fail_over(group, &request).await?;
 
         // A host that neither answers nor is fenced may still run the guest.
@@ -95,7 +96,7 @@ fn state_text(state: Replica) -> String {
     state.to_string()
 }
 
-/// Describes the replicas that the state knows in one line.
+/// Describes in one line the replicas that the cluster's state lists, and how many of the `wanted` have no host.
 pub(super) fn copies_text(copies: &[CopyView], wanted: u8) -> String {
     let mut parts: Vec<String> = copies
         .iter()

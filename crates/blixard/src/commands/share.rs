@@ -77,7 +77,8 @@ enum Verb {
     },
 }
 
-/// Keeps the released meaning of `blixard share list` in a folder that has a file of this name.
+/// Rewrites `blixard share list` to `blixard share ./list` if the current folder has a file named `list`, and likewise
+/// for the other subcommands. Earlier releases had no subcommands, and shared that file.
 pub(super) fn keep_path_argument(words: &mut [OsString]) {
     if let [_, group, word, ..] = words
         && group == "share"

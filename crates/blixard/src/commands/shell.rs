@@ -13,7 +13,8 @@ use crate::support::output;
 /// Longest time for which a shell waits for names.
 const NAMES_TIMEOUT: Duration = Duration::from_secs(2);
 const NO_NAME: &str = "no name of a VM, host or image follows";
-/// Beginning of the function that completes in bash and zsh, and the lines that make it offer names.
+/// First line of the completion function that clap generates for bash and zsh. The lines below are inserted after it,
+/// so that the function also offers names.
 const FUNCTION_START: &str = "_blixard() {\n";
 const BASH_NAMES: &str = r#"    local names
     if names=$("$1" names "${COMP_LINE:0:COMP_POINT}" 2>/dev/null); then

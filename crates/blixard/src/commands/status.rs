@@ -26,7 +26,7 @@ struct Status {
     cordons: Vec<blixard_api::CordonView>,
 }
 
-/// Returns the cordoned nodes. An older node has none.
+/// Returns the cordoned nodes. The list is empty if the answering node is too old to know cordons.
 pub(super) async fn cordons(
     client: &Client,
 ) -> Result<Vec<blixard_api::CordonView>, blixard_api::ClientError> {
@@ -343,7 +343,7 @@ pub(super) fn contact_text(ms: Option<u64>) -> String {
     }
 }
 
-/// Formats an amount as used of capacity.
+/// Formats two sizes as `used/capacity`.
 pub(super) fn share(used_mib: u64, capacity_mib: u64) -> String {
     format!(
         "{}/{}",

@@ -19,7 +19,7 @@ use crate::support::connect::NodeAddress;
 use crate::support::output::{self, Output, Table};
 use crate::support::{files, listing, values};
 
-/// Longest file with a token or a secret. In UTF-16, the longest token takes half of it.
+/// Maximum size of a file with a token or a secret: twice what the longest token takes in UTF-16.
 const FILE_BYTES_MAX: u64 = 128 << 10;
 
 /// Commands of `blixard sso`.
@@ -138,7 +138,8 @@ fn claim(text: &str) -> Result<(String, String), String> {
     }
 }
 
-/// Reads the one word of a file. No error has the name of the file, which may be the secret itself.
+/// Reads a file with one line, such as a token or a secret. Errors name the flag instead of the path, because the user
+/// may have passed the secret itself as the path.
 fn read_word(path: &Path, flag: &str) -> anyhow::Result<String> {
     let mut bytes = Vec::new();
     let read = if files::is_stdio(path) {
@@ -186,7 +187,7 @@ pub(super) async fn log_in(node: NodeAddress, login: Login) -> anyhow::Result<()
     let signed_in = result?;
 
     if !has_key_variable() {
-        // The record only improves the advice after the login has ended.
+        // The record only lets a later refusal advise `blixard login`, so a failure to write it is ignored.
         let _ = UserState::locate().and_then(|user| user.record_sign_in());
     }
     login.output.show(
@@ -242,7 +243,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
 impl Provider {
     async fn set(self, client: &Client) -> anyhow::Result<()> {
         let issuer = blixard_outbound::unquoted(&self.issuer);
-        // Providers show the URL of their description more often than that of the issuer.
+        // Users may paste the URL of the discovery document, which providers show more often than that of the issuer.
         let issuer = issuer.trim_end_matches("/.well-known/openid-configuration");
         let mut provider = IdentityProvider::new(issuer.to_owned(), self.client_id);
         if let Some(path) = self.secret_file {

@@ -113,7 +113,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     .await
 }
 
-/// Shows the entries that have an id, or a disk with a name.
+/// Shows the entry whose id is `wanted`, or the entries that contain a disk of that name.
 async fn show(client: &Client, wanted: &str, output: Output) -> anyhow::Result<()> {
     let mut view = client.trash().await?;
     note_silent_nodes(&view);
@@ -138,6 +138,7 @@ async fn restore(
     mut request: RestoreFromTrash,
     confirmation: Confirmation,
 ) -> anyhow::Result<RestoredView> {
+    // Without `is_confirmed`, the request changes nothing, and returns what it would do.
     let plan = client.restore_from_trash(&request).await?;
     if plan.replaces {
         let disk = &plan.disk;
@@ -191,6 +192,7 @@ async fn empty(
     let mut request = EmptyTrash::default();
     request.entry = entry;
     if confirmation.will_ask() {
+        // Without `is_confirmed`, the request only lists the entries. An entry never expires if it may be a last copy.
         let entries = client.empty_trash(&request).await?.entries;
         let kept_for_good = entries.iter().filter(|entry| entry.expires_at.is_none());
         let names = output::list(kept_for_good.filter_map(|entry| entry.disks.first()));

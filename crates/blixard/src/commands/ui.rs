@@ -99,7 +99,7 @@ async fn serve(client: &Client, ui: &Ui, flags: Vec<String>) -> anyhow::Result<(
         tokio::select! {
             accepted = listener.accept() => {
                 let (stream, from) = accepted.context("accept a connection")?;
-                // Without the option, keystrokes of a console are only slower.
+                // A failure is ignored: without `TCP_NODELAY`, the keystrokes of a console are only slower.
                 let _ = stream.set_nodelay(true);
                 tasks::spawn(dashboard.clone().serve(stream, from.ip()));
             }

@@ -355,7 +355,8 @@ async fn status(client: &Client, named: &Named) -> anyhow::Result<()> {
     named.output.show(&status, text, |_| vec![&named.name])
 }
 
-/// Has the running guest of a volume take it in its present size. Returns the end of a line if that has failed.
+/// Makes the running guest of a volume see the volume at its present size. Returns text to append to the command's
+/// output: empty, or the reason for a failure.
 async fn update_guest(client: &Client, volume: &VolumeView) -> anyhow::Result<String> {
     let Some(vm) = volume
         .vm
@@ -454,8 +455,8 @@ async fn detach(
     volume.show(&view, &format!("is {}{copies}", view.state))
 }
 
-/// Waits until a volume is on the node of its VM, unless the user has declined that. A move shows its progress, and has
-/// no time limit while it makes some.
+/// Waits until a volume is on the node of its VM, except with `--no-wait`. Shows the progress of a move. The time limit
+/// starts again whenever the move makes progress.
 async fn wait_for_arrival(
     client: &Client,
     volume: &Named,
@@ -498,7 +499,8 @@ async fn wait_for_arrival(
     .await
 }
 
-/// Gives a volume another pool, and waits until its own file is there. That has no time limit while it makes progress.
+/// Moves a volume to another pool. Waits for the volume's own file, but not for its replicas. The time limit starts
+/// again whenever the move makes progress.
 async fn move_to_pool(
     client: &Client,
     volume: &Named,

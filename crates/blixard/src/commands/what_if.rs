@@ -21,7 +21,8 @@ impl WhatIf {
         let cluster = client.cluster_without_digest(true).await?;
         let directory = hosts::load(client).await?;
 
-        // Names of hosts become numbers. A word that is the name of a zone keeps its released meaning.
+        // Replaces the names of hosts by node numbers. A word that names both a host and a zone means the zone, as in
+        // earlier releases.
         let mut lose = Vec::new();
         for word in self.lose {
             let mut zones = cluster.zones.iter();

@@ -27,7 +27,8 @@ pub(in crate::commands) struct Follower {
 }
 
 impl Follower {
-    /// Call this before the request that begins the operation, which may make the answering node go away.
+    /// Listens for Ctrl-C, and learns the addresses of all members. Call this before the request that begins the
+    /// operation, because the operation may make the answering node go away.
     pub(in crate::commands) async fn start(client: &Client) -> anyhow::Result<Self> {
         let interrupted = Box::pin(interrupt::listen()?);
         let with_members = client.with_members().await;

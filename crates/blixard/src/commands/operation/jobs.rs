@@ -30,8 +30,8 @@ struct Outcome<'a, T> {
 }
 
 impl JobArgs {
-    /// Waits for a job unless the user has declined that, and prints its result. `result` finds that among the points of
-    /// the VM, and describes it.
+    /// Waits for a job, except with `--no-wait`, and prints its result. The closure `result` gets the VM's points, and
+    /// returns the point that the job has made, if any, and the text to print.
     pub(in crate::commands) async fn finish<T: Serialize>(
         self,
         client: &Client,
@@ -74,7 +74,8 @@ pub(in crate::commands) async fn wait(
     Ok(follower.client().points(vm).await?)
 }
 
-/// Begins a restore, and returns its job. That of a new VM exists only once the cluster has the image.
+/// Begins a restore, and returns its job. A restore into a new VM has a job only once the cluster has the image, so
+/// this function waits until then.
 pub(in crate::commands) async fn begin_restore(
     client: &Client,
     request: &BeginOperation,

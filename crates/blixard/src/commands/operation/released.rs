@@ -1,5 +1,7 @@
-//! Begins operations in a cluster below feature level 4, which keeps no records of them. The commands of release 0.3.0
-//! have to work there too, so this module uses the routes of that release, and takes the steps that such a cluster does not.
+//! Begins operations in a cluster below feature level 4, which keeps no records of operations.
+//!
+//! The commands of release 0.3.0 have to work there too. So this module uses the API routes of that release, and the
+//! client takes the steps that a newer cluster takes by itself.
 
 use std::time::Duration;
 
@@ -16,7 +18,8 @@ use crate::failure::{Exit, Failure};
 use crate::support::progress::NodeBar;
 use crate::support::{interrupt, output};
 
-/// Begins the restore of a stopped VM. `refusal` is the cluster's answer to the operation.
+/// Begins the restore of a stopped VM. `refusal` is the error with which the cluster has refused `request`. It is
+/// returned for `--restart` and `--take-over`, which the old routes do not support.
 pub(super) async fn begin_restore(
     client: &Client,
     request: &BeginOperation,
@@ -44,6 +47,7 @@ pub(super) async fn begin_restore(
     }
 }
 
+/// Begins to detach a volume, by removing it from the VM's definition.
 pub(in crate::commands) async fn begin_detach(
     client: &Client,
     request: &BeginDetach,

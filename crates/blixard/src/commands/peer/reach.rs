@@ -1,4 +1,4 @@
-//! `blixard peer ping`, `path` and `trace`: the connection from one node to another.
+//! `blixard peer ping`, `show` and `trace`: the connection from one node to another.
 
 use std::time::Duration;
 

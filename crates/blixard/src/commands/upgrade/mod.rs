@@ -1,6 +1,7 @@
 //! `blixard cluster upgrade`: the order in which to upgrade the nodes, and what each restart interrupts.
 //!
-//! The command makes the plan itself, from requests that all releases answer: before an upgrade, no node is new.
+//! The command computes the plan itself, from requests that all releases answer, because no node runs the new release
+//! before the upgrade.
 
 mod rollout;
 
@@ -70,11 +71,12 @@ struct Step {
     role: &'static str,
     state: &'static str,
     version: String,
-    /// True if the voters that answer are no majority without this node.
+    /// True if the reachable voters lack a majority while this node restarts.
     pauses_writes: bool,
     /// Running vms whose disk reads wait while the node's process is down.
     stalls_vms: Vec<VmName>,
-    /// VMs and other things that a drain would leave on the node, if the cluster can drain.
+    /// Names of the VMs and other objects that a drain would leave on the node. `None` if the cluster cannot drain, or
+    /// has not answered.
     stays_in_drain: Option<Vec<String>>,
 }
 
@@ -101,7 +103,7 @@ async fn show_plan(client: &Client, output: Output) -> anyhow::Result<()> {
     };
     let drains = futures::stream::iter(plan.steps.iter_mut().filter(|_| can_drain))
         .for_each_concurrent(DRAINS_AT_ONCE, async |step| {
-            // The order of the nodes does not depend on this answer.
+            // A failure is ignored: the drain's plan only adds advice, and does not affect the order.
             let Ok(view) = client.drain_plan(step.node, false).await else {
                 return;
             };
@@ -139,6 +141,7 @@ fn dependent_vms(vms: &[VmView], images: &[ImageView]) -> BTreeMap<NodeId, Vec<V
             .holders
             .iter()
             .filter(|holder| !image.unreachable.contains(holder));
+        // The restart of a holder stalls the VM only if no other holder is reachable.
         if let (Some(only), None) = (sources.next(), sources.next()) {
             dependent.entry(*only).or_default().push(vm.name.clone());
         }

@@ -41,7 +41,7 @@ pub(super) async fn run(client: &Client, upgrade: Upgrade) -> anyhow::Result<()>
     }
 
     let mut upgraded = Vec::new();
-    // The leader and the margin of the quorum may change with each restart.
+    // The leader and the margin of the quorum may change with each restart, so the plan is computed again each time.
     while let Some(step) = remaining_steps(client, &software).await?.first() {
         check_accepted(step, &accepted)?;
         let Some(machine) = machines.remove(&step.node) else {
@@ -134,7 +134,7 @@ async fn connect(
     flags: &SshFlags,
 ) -> anyhow::Result<BTreeMap<NodeId, Machine>> {
     let remembered = Destinations::locate()?;
-    // A name may lead to another host than before, so the key of the host's node decides.
+    // A destination may now lead to another host than when it was saved, so a machine is matched by its node's key.
     let node_of = |machine: &Machine| {
         let key = machine.node.as_ref()?.endpoint_id;
         nodes.iter().find(|node| node.endpoint_id == key)
@@ -228,7 +228,7 @@ async fn await_return(client: &Client, id: NodeId, release: Release) -> anyhow::
                 Ok(_) => {}
                 Err(error) => {
                     let error = anyhow::Error::from(error);
-                    // The restart may have taken the leader, or the node that answers.
+                    // The restarted node may have been the leader, or the node that answers this client.
                     if !matches!(exit_of(&error), Exit::NoLeader | Exit::Unreachable) {
                         return Err(error);
                     }

@@ -349,7 +349,7 @@ pub(in crate::commands) struct Selection {
 }
 
 impl Selection {
-    /// Returns the names of the VMs. Labels that select none are an error.
+    /// Returns the names of the selected VMs. Fails if the labels match no VM.
     pub(in crate::commands) async fn names(&self, client: &Client) -> anyhow::Result<Vec<VmName>> {
         if !self.names.is_empty() {
             return Ok(self.names.clone());
@@ -393,7 +393,7 @@ pub(in crate::commands) struct Waiting {
 }
 
 impl Waiting {
-    /// Returns the time limit of a wait that cannot be skipped.
+    /// Returns the time limit of the wait, and ignores `--no-wait`.
     pub(in crate::commands) fn needed_limit(self) -> Limit {
         match self.wait {
             Some(time) => Limit {

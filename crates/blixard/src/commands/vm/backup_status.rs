@@ -1,4 +1,4 @@
-//! The rows of `vm status` about backups, scheduled snapshots and policies.
+//! The rows of `vm show` about backups, scheduled snapshots and policies.
 
 use blixard_api::{InheritedView, VmOptionsView, VmView};
 use blixard_core::{BackupFailure, UnixMs};
@@ -50,7 +50,7 @@ fn failure_text(failure: &BackupFailure) -> String {
     )
 }
 
-/// Returns a row for each setting that a VM does not have by its own definition.
+/// Returns a row for each setting that a VM has inherited from a policy.
 pub(super) fn policy_rows(vm: &VmView) -> Vec<(String, String)> {
     let mut rows = Vec::new();
     for inherited in &vm.options.inherited {

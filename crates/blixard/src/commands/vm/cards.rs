@@ -69,6 +69,7 @@ impl Cards {
             });
         }
         for network in &self.networks {
+            // The main card is the card that is in no LAN.
             let main = cards
                 .iter()
                 .position(|card| card.lan().is_none())
@@ -82,7 +83,8 @@ impl Cards {
                 let mut card = CardDefinition::default();
                 card.network = Some(network.clone());
                 card.model = cards[main].model;
-                // An installer configures the first card. A guest that has booted names its cards by their order.
+                // In a new VM, the LAN's card goes before the main card, because an installer configures the first
+                // card. In an existing VM it goes last, because the guest has named its cards by their order.
                 cards.insert(if is_new { main } else { cards.len() }, card);
             }
         }
@@ -90,7 +92,7 @@ impl Cards {
 
     /// Applies `--ip`, `--gateway` and `--mac`.
     fn edit_addresses(&self, cards: &mut [CardDefinition]) -> Result<(), Failure> {
-        // Without the other two flags, `--mac` also applies to an only card that is in no LAN.
+        // Without `--ip` and `--gateway`, `--mac` applies to a VM's only card, even if that card is in no LAN.
         if self.ip.is_none() && self.gateway.is_none() {
             if let [only] = cards {
                 only.mac = self.mac.or(only.mac);

@@ -51,7 +51,7 @@ struct Changed {
     vm: VmName,
     drive: u8,
     image: Option<ImageName>,
-    /// Reason why the running guest does not have it.
+    /// Reason why the change has not reached the running guest.
     not_live: Option<String>,
 }
 
@@ -73,6 +73,7 @@ pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
 
     let differences = set::edit(client, &name, |definition| {
         let drives = &mut definition.hardware.cds;
+        // A VM that boots its image as a CD has a drive with that image, even if its definition lists no drive.
         if drives.is_empty() && vm.options.boot_mode.cdrom {
             drives.push(CdDrive::new(Some(definition.image.clone())));
         }

@@ -54,7 +54,7 @@ impl ContainerFlags {
         let settings = &mut definition.container;
         settings.env.extend(variables.clone());
         if let Some(program) = &self.entrypoint {
-            // As under Docker, an empty one leaves only the command.
+            // As under Docker, an empty `--entrypoint` clears the entry point, so that only the command runs.
             let words = Some(program.clone()).filter(|program| !program.is_empty());
             settings.entrypoint = Some(Vec::from_iter(words));
         }
@@ -102,7 +102,7 @@ fn read_lines(text: &str, path: &Path) -> Result<Variables, Failure> {
     Ok(variables)
 }
 
-/// A volume, and the folder at which a container has it.
+/// Value of `--volume`: a volume, and the folder at which a container mounts it.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) struct VolumeArgument {
     name: VolumeName,

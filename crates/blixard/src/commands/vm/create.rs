@@ -122,7 +122,8 @@ pub(super) async fn send_all(
     super::name_the_rest(views, &names)
 }
 
-/// Returns the new VM of a result. A node that is too old for the request gets those of its release.
+/// Returns the VM that `request` has created. If the node is too old for the request, creates the VM with the requests
+/// of older releases instead.
 async fn created(
     client: &Client,
     request: &PutDefinition,
@@ -130,7 +131,7 @@ async fn created(
 ) -> anyhow::Result<VmView> {
     let error = match result {
         Ok(defined) => {
-            // The command has said itself what it has found in the user data.
+            // With user data, `Properties::read` has already printed the warning about it, which the node would repeat.
             let warnings = defined.iter().flat_map(|defined| &defined.warnings);
             if request.definition.first_boot.user_data.is_none() {
                 for warning in warnings {
@@ -173,7 +174,8 @@ impl Create {
             .filter(|path| path.is_file())
     }
 
-    /// Imports a reference or the file of `--cdrom`, and completes the requests with the sizes that the image needs.
+    /// Imports the container image that `--image` refers to, or the file of `--cdrom`. Then completes the requests with
+    /// the sizes that the image needs.
     pub(super) async fn prepare(
         &self,
         client: &Client,
@@ -279,7 +281,8 @@ impl Settings {
         flags.override_policies(client, vms).await
     }
 
-    /// Completes the requests for VMs of one image by what that image needs.
+    /// Completes the requests for VMs that share one image: exceptions from policies, the installer's CD drive, and
+    /// default sizes. `entry` is what the user's library lists for the image.
     pub(super) async fn complete(
         &self,
         client: &Client,
@@ -288,7 +291,7 @@ impl Settings {
     ) -> anyhow::Result<()> {
         self.override_policies(client, vms).await?;
 
-        // The drives of --cd come after that of an installer.
+        // If the image boots as a CD, it gets the first drive, and the drives of --cd follow.
         if let Some(first) = vms
             .first()
             .map(|vm| &vm.definition)
@@ -304,6 +307,7 @@ impl Settings {
                 drives.insert(0, installer.clone());
             }
         }
+        // `--os` has chosen the sizes already.
         if self.os.is_some() {
             Ok(())
         } else {
@@ -327,7 +331,7 @@ impl Settings {
         let defaults = defaults_for(client, &first.definition, entry).await?;
         let disk = defaults.disks.first().map(|disk| disk.size);
 
-        // A node may be too small for sizes that the user has not asked for, so the user learns of them.
+        // A note names the sizes that were chosen for the user, because a node may be too small for them.
         let mut chosen = Vec::new();
         if self.memory.is_none() && defaults.memory != plain_memory {
             chosen.push(format!(
@@ -365,14 +369,14 @@ async fn defaults_for(
     query.own_entry = true;
     query.memory_mib = entry.and_then(|entry| entry.memory_mib);
     query.disk_mib = entry.and_then(|entry| entry.disk_mib);
-    // The node answers also for an image that the cluster lacks, which the user has to learn first.
+    // The node returns defaults even for an image that the cluster lacks. This request reports a missing image first.
     let image = client.image(&vm.image).await?;
     match client.defaults(&query).await {
         Err(error) if error.needs_upgrade() => {}
         answer => return Ok(answer?),
     }
 
-    // A node of release 0.3.0 chooses nothing.
+    // A node of release 0.3.0 does not know that request, so the client computes the defaults itself.
     let mut defaults = VmDefinition::new(vm.name.clone(), vm.image.clone());
     if let Manifest::Disk(disk) = image.manifest {
         let mut needs = ImageNeeds::default();

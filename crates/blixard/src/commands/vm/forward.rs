@@ -1,7 +1,7 @@
 //! `blixard vm forward`: carries the connections of local ports into a guest.
 //!
-//! A connection ends regularly only if the guest has ended it so. Every other one is reset, and gets a line with the
-//! reason.
+//! A local connection is closed normally only if the guest has closed its end normally. In every other case the
+//! connection is reset, and the command prints the reason.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
@@ -23,9 +23,10 @@ use crate::ssh::boot::CLOSED_PORT;
 use crate::support::tunnel::reason;
 use crate::support::{interrupt, output};
 
-/// Open connections of one port: half of the tunnels that a node carries.
+/// Maximum number of open connections of one port: half of the tunnels that a node carries.
 const CONNECTIONS_MAX: usize = 1024;
-/// Tunnels that are being opened at once. The time limit of a further one would run while it waits at the node.
+/// Maximum number of tunnels that are being opened at once. Further tunnels wait here, because their time limit would
+/// already run if they waited at the node.
 const OPENING_MAX: usize = 16;
 /// Idle time after which the kernel checks that the other host of a connection still exists.
 const KEEP_ALIVE: Duration = Duration::from_secs(60);
@@ -55,9 +56,9 @@ pub(super) async fn run(
     ports: &[PublishedPort],
 ) -> anyhow::Result<()> {
     let client = &client.with_members().await?;
-    // Reports at once what would fail for every connection.
+    // Opens a trial tunnel, so that an error that would hit every connection is reported at once.
     drop(client.tunnel_to_port(name, CLOSED_PORT).await?);
-    // The usual soft limit is 1024. If it stays, a connection that cannot be accepted gets its line.
+    // Raises the limit of open files, which is usually 1024. If that fails, `accept` reports each failure to accept.
     let _ = getrlimit(Resource::RLIMIT_NOFILE)
         .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
 

@@ -54,7 +54,7 @@ pub(in crate::commands) struct Import {
     output: Output,
 }
 
-/// What an import creates.
+/// Description of the VM and the disks that an import creates.
 #[derive(Debug, Serialize)]
 struct Plan {
     format: &'static str,
@@ -103,7 +103,7 @@ impl Import {
 
         let files = Arc::new(Mutex::new(files));
         if self.dry_run {
-            // Only the conversion finds all that the import would refuse.
+            // Some defects of a disk show only during its conversion, so a dry run converts the disks too.
             for disk in &plan.disks {
                 convert(disk, &files).await?;
             }
@@ -205,7 +205,7 @@ impl Import {
             async |request| create::send(client, request).await,
         );
         let imported = imported.await?;
-        // The command has said itself what it has found in the user data.
+        // With user data, `Properties::read` has already printed the warning about it, which the node would repeat.
         if request.definition.first_boot.user_data.is_none() {
             for warning in &imported.warnings {
                 output::note(&format!("warning: {}", output::sentence(warning)));
@@ -239,7 +239,7 @@ fn refusal(error: InspectError) -> anyhow::Error {
     }
 }
 
-/// Returns the name of a VM that another hypervisor calls `given`, or that has only the name of its file.
+/// Derives a valid VM name from `given`, the name in the other hypervisor, or else from the name of the file.
 fn name_for(given: Option<&str>, file: &Path) -> anyhow::Result<VmName> {
     let stem = file.file_stem().unwrap_or_default().to_string_lossy();
     let text = given.unwrap_or(&stem).to_lowercase();

@@ -18,8 +18,9 @@ use crate::support::output::{self, Output};
 use crate::support::progress::StatusLine;
 
 const POLL: Duration = Duration::from_millis(100);
-/// Time for which the command waits for the old node to give the VM's folder up, and for the boot after a cold move.
+/// Longest wait for the old node to give up the VM's folder.
 const VACATING_MAX: Duration = Duration::from_secs(10);
+/// Time limit for the boot after a cold move.
 const BOOT_LIMIT: Limit = Limit {
     time: Duration::from_secs(300),
     exit: Exit::WaitFailed,
@@ -214,7 +215,7 @@ async fn pause_after_vacating(client: &Client, name: &VmName, plan: &MigrationPl
     pause_ms
 }
 
-/// Has a guest saved. Returns its VM once that is done, unless the user does not wait.
+/// Suspends a guest to disk. Returns the VM once its memory is saved, or at once with `--no-wait`.
 pub(super) async fn suspend(
     client: &Client,
     name: &VmName,
@@ -228,6 +229,7 @@ pub(super) async fn suspend(
     let begun = Instant::now();
     let events = format!("`blixard events --vm {name}` shows the reason");
     line.set(&format!("VM {name}: saving its memory"));
+    // `is_suspended` is set by the request. It is cleared again if the memory could not be saved.
     while view.phase != VmPhase::Stopped.word() && view.options.is_suspended {
         if begun.elapsed() > limit.time {
             bail!(

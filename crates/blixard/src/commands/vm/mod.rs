@@ -261,7 +261,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
             output,
         } => {
             let read = async |client: &Client| {
-                // The list does not depend on nodes that are away or older.
+                // The usage is optional, so that the list also works with nodes that are unreachable or older.
                 let usage = async {
                     if stale || !output.is_table() {
                         None
@@ -376,7 +376,10 @@ async fn change_all(
     name_the_rest(views.collect(), names)
 }
 
-/// Names the VMs of a request that has failed as a whole, and those after it. That error is the last result.
+/// Adds to the last error the names of the VMs that have no result.
+///
+/// A batch stops at a request that fails as a whole. `results` is then shorter than `names`, and ends with the error of
+/// that request.
 fn name_the_rest<Accepted>(
     mut results: Vec<anyhow::Result<Accepted>>,
     names: &[VmName],
@@ -420,7 +423,7 @@ async fn ask_about_memory(
         .await
 }
 
-/// Deletes vms. Deletes none if a name is unknown.
+/// Deletes VMs. If a name is unknown, no VM is deleted.
 async fn delete(
     client: &Client,
     names: &[VmName],

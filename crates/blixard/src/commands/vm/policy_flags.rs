@@ -86,7 +86,7 @@ impl PolicyFlags {
         self.edit_backup(&mut vm.backup, "the VM has no scheduled backups of its own")
     }
 
-    /// Does the same for a policy.
+    /// Sets the settings of a policy whose flags were given.
     pub(in crate::commands) fn edit_policy(&self, policy: &mut Policy) -> anyhow::Result<()> {
         policy.ha = self.ha.unwrap_or(policy.ha);
         policy.replicas = self.replicas.unwrap_or(policy.replicas);
@@ -116,7 +116,8 @@ impl PolicyFlags {
         Ok(())
     }
 
-    /// Returns the settings whose flags ask for the default value. A definition cannot tell that from no value.
+    /// Returns the settings whose flags ask for the default value, as `--ha=off` does. In a definition, such a setting
+    /// looks as if it were not set, so a policy would override it.
     fn explicit_defaults(&self) -> Vec<PolicySetting> {
         let mut settings = Vec::new();
         if self.ha == Some(false) {

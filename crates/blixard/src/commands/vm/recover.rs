@@ -13,7 +13,7 @@ use crate::support::confirmation::Confirmation;
 use crate::support::output::{self, Output, Table};
 use crate::support::{hosts, listing};
 
-/// Snapshots, and backups of one target, that the table shows. `-o json` has all.
+/// Maximum number of rows for copies of one kind in one place, such as the backups on one target. `-o json` shows all.
 const ROWS_PER_KIND_MAX: usize = 3;
 
 /// Arguments of `blixard vm recover`.
@@ -79,6 +79,7 @@ impl Arguments {
         if self.empty {
             request.from = Some("empty".to_owned());
         }
+        // Without `is_confirmed`, the request changes nothing, and returns what it would do.
         let mut plan = client.recover_vm(name, &request).await?;
         if let Some(from) = &self.from
             && plan.problem.is_some()
@@ -109,7 +110,7 @@ impl Arguments {
         let Some(limit) = self.waiting.limit() else {
             return self.output.show(&begun, accepted, names_of);
         };
-        // A restore may take hours, so the time limit is only for the start.
+        // A restore may take hours, so it has no time limit. `limit` applies only to the start of the VM afterwards.
         if let Some(operation) = &begun.operation {
             begun.operation = Some(follower.until_success(&operation.id.into()).await?);
         }
@@ -175,7 +176,8 @@ fn place_in_text(copy: &DiskCopyView) -> String {
 
 /// Returns true if a text is the id, the kind, the place or the name of a copy.
 fn is_named(copy: &DiskCopyView, text: &str) -> bool {
-    // The last part of the id of a disk or replica is the number of its node.
+    // The last part of an id is enough to name a copy, except for a disk or replica, where that part is only the number
+    // of the node.
     let has_own_id = !matches!(copy.kind, DiskCopyKind::Disk | DiskCopyKind::Replica);
     copy.id == text
         || has_own_id && copy.id.rsplit(':').next() == Some(text)
@@ -184,9 +186,10 @@ fn is_named(copy: &DiskCopyView, text: &str) -> bool {
         || copy.name.as_deref() == Some(text)
 }
 
-/// Returns the copy that a user means. Of several, that is the best copy that can be used.
+/// Returns the copy that the value of `--from` names. If several copies match, returns the best usable one.
 fn find<'a>(view: &'a VmRecoveryView, text: &str) -> Result<&'a DiskCopyView, Failure> {
     let found = match text.parse() {
+        // A short number is a row of the table. A longer one may be an id that has only digits.
         Ok(number) if text.len() < 4 => {
             let row = rows(view).into_iter().find(|(own, _)| *own == Some(number));
             row.map(|(_, copy)| copy)
@@ -205,6 +208,7 @@ fn find<'a>(view: &'a VmRecoveryView, text: &str) -> Result<&'a DiskCopyView, Fa
 }
 
 fn time_of(at: UnixMs) -> String {
+    // The last second of the year 9999. RFC 3339 cannot express a later time.
     const LAST_MS: u64 = 253_402_300_799_000;
     let time = std::time::UNIX_EPOCH + std::time::Duration::from_millis(at.0.min(LAST_MS));
     let text = humantime::format_rfc3339_seconds(time).to_string();

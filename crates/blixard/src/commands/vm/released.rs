@@ -4,7 +4,7 @@ use anyhow::Context;
 use blixard_api::{Client, CreateVm, PutDefinition, VmView};
 use blixard_core::{Seed, VmChange, VmDefinition};
 
-/// Requests that create a VM. The second has the properties of release 0.2.0.
+/// Requests that create a VM: the `CreateVm` of release 0.1.0, then a `VmChange` with the properties that 0.2.0 added.
 pub(super) struct Requests(CreateVm, VmChange);
 
 impl Requests {
@@ -62,7 +62,7 @@ impl Requests {
         Some(Self(create, change))
     }
 
-    /// Creates the VM. Leaves none behind if its properties are refused.
+    /// Creates the VM. Deletes it again if the cluster refuses the second request.
     pub(super) async fn send(&self, client: &Client) -> anyhow::Result<VmView> {
         let Self(create, change) = self;
         if *change == VmChange::default() {

@@ -16,7 +16,7 @@ use crate::ssh::{Patience, Session, boot};
 use crate::support::connect::NodeAddress;
 use crate::support::output;
 
-/// Characters of an image's name in the name of its vm. The rest is for a number.
+/// Maximum number of characters that a VM's name takes from the name of its image. This leaves room for a number.
 const STEM_CHARS_MAX: usize = 50;
 /// Longest wait for the guest's network before the wait for its ssh server begins.
 const NETWORK_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -45,7 +45,8 @@ pub(in crate::commands) struct Run {
     command: Vec<std::ffi::OsString>,
 }
 
-/// Downloads the image unless the cluster has it, and returns its entry in the library. Refuses one without a login.
+/// Downloads the image unless the cluster has it, and returns its entry in the library. Refuses an image that the
+/// library lists without cloud-init, because `blixard run` could not log in.
 async fn provide_image(
     client: &Client,
     name: &ImageName,
@@ -97,7 +98,7 @@ enum Started {
 }
 
 impl Run {
-    /// Returns the name for a VM of this image. A number above 1 is a part of it.
+    /// Derives a VM name from the image's name, and appends `-NUMBER` unless `number` is 1.
     fn numbered(&self, number: u32) -> anyhow::Result<VmName> {
         let image = self.image.short_name()?;
         let stem: String = image.as_str().chars().take(STEM_CHARS_MAX).collect();
@@ -110,7 +111,7 @@ impl Run {
         Ok(name.map_err(Failure::usage)?)
     }
 
-    /// Gives a container its command, and refuses the flags that need one for another VM.
+    /// Sets the command and the restart policy of a container. For another VM, refuses the flags that need a container.
     fn adapt(&self, definition: &mut VmDefinition, is_container: bool) -> anyhow::Result<()> {
         if !is_container && (self.is_removed || self.detach && !self.command.is_empty()) {
             let image = &definition.image;
@@ -198,8 +199,8 @@ impl Run {
         output::note(&format!(
             "VM {name} runs{place}; later, `blixard vm ssh {name}` returns to it, and `blixard vm delete {name}` deletes it"
         ));
-        // A connection that was opened earlier would still reach the server later, and delay the real one. After a failure,
-        // the wait for ssh reports the reason.
+        // Waits for the guest's network first. A connection to the ssh server that was opened before would still arrive
+        // later, and delay the connection of the login. A failure is ignored here, because the wait for ssh reports it.
         tokio::select! {
             _ = tokio::time::timeout(NETWORK_WAIT_MAX.min(self.patience.time), boot::wait_for_network(client, name)) => {}
             () = interrupted => return Err(Failure::new(Exit::Interrupted, "interrupted").into()),

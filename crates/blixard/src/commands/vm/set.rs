@@ -118,7 +118,8 @@ struct Changed {
     differences: Vec<Difference>,
 }
 
-/// Changes that the flags ask for.
+/// Changes that the flags ask for. `released` fits into a `VmChange`, which nodes of release 0.2.0 accept too. `edits`
+/// need a write of the whole definition.
 pub(super) struct Changes<'a> {
     released: VmChange,
     edits: Edits<'a>,
@@ -153,7 +154,8 @@ impl Set {
         })
     }
 
-    /// Returns true if a flag changes a property that only a whole definition has.
+    /// Returns true if a flag changes a property that a `VmChange` cannot express, so that the whole definition must be
+    /// written.
     fn needs_definition(&self, edits: &Edits<'_>) -> bool {
         let has_remote_ports = self
             .publish
@@ -187,7 +189,7 @@ impl Set {
         Ok(())
     }
 
-    /// Returns the image of --image. A reference is pulled for the VM's own architecture.
+    /// Returns the image of --image. A container image is pulled for the architecture of the VM's present image.
     async fn provide_image(&self, client: &Client) -> anyhow::Result<Option<ImageName>> {
         let Some(image) = &self.image else {
             return Ok(None);
@@ -210,7 +212,8 @@ impl Set {
         settings.env.retain(|name, _| !removed.contains(name));
     }
 
-    /// Names the protections that end with a label or a pin, and asks. A flag such as `--ha=off` names its own.
+    /// Asks for confirmation if a change of labels or placement ends a protection of the VM, such as HA from a policy.
+    /// A flag such as `--ha=off` alone needs no question, because the user has named the protection.
     async fn confirm_side_effects(
         &self,
         client: &Client,
@@ -221,7 +224,7 @@ impl Set {
             view => view?.definition,
         };
         let mut edited = present.clone();
-        // The write reports a refusal.
+        // An invalid change is not reported here: `write` fails with the same error.
         if changes.released.edit(&mut edited).is_err()
             || changes.edits.edit(&mut edited, false).is_err()
         {
@@ -278,8 +281,9 @@ impl Set {
 
             let error = match client.put_definition(&self.name, &request).await {
                 Ok(mut defined) => {
+                    // Keeps only the differences beyond `changes.released`, which `run` reports by itself.
                     let own = released.differences(&request.definition);
-                    // The node turns a flag such as `--ha=off` into an exception from the VM's policies.
+                    // `ignore_policies` is kept too: the node changes it for a flag such as `--ha=off`.
                     defined.differences.retain(|made| {
                         made.property == "ignore_policies"
                             || own.iter().any(|asked| asked.property == made.property)
@@ -333,6 +337,7 @@ impl Set {
         let is_live = vm.phase == VmPhase::Running.word()
             && (has_device || !devices.is_empty() || !size.is_empty());
 
+        // These two become true once the running guest has got the new `devices`, or the new `size`.
         let mut has_devices = false;
         let mut has_size = false;
         let mut not_live = None;

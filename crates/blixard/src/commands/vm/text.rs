@@ -28,7 +28,7 @@ const IN_DETAILS: [&str; 15] = [
     "restart",
 ];
 
-/// Returns the key that a property has in a file.
+/// Returns the key under which a property appears in the file of a VM's definition.
 pub(in crate::commands) fn file_key(property: &str) -> &str {
     match property {
         "protect" => "locked",
@@ -90,7 +90,7 @@ fn gap_text(gap: &ProtectionGap) -> String {
     output::sentence(format!("{}; {}", gap.reason, gap.advice))
 }
 
-/// Explains the state of a VM. For an unknown one, it begins with the phase and the age of the last report.
+/// Explains the state of a VM. If the state is unknown, the text begins with the phase and the age of the last report.
 fn reason(view: &VmView) -> Option<String> {
     let last_report = view
         .unknown_since
@@ -126,7 +126,7 @@ pub(crate) fn progress(view: &VmView, speed: Option<u64>) -> String {
     text
 }
 
-/// Returns ` on node N`, or nothing if the vm is not placed.
+/// Returns ` on ` and the VM's host, or an empty string if the VM is not placed.
 pub(super) fn on_node(view: &VmView) -> String {
     view.node
         .map_or_else(String::new, |node| format!(" on {}", hosts::mention(node)))
@@ -166,7 +166,7 @@ pub(crate) fn outcome(view: &VmView) -> String {
     }
 }
 
-/// Names the substitutes that a running guest has got from its host.
+/// Names the fallbacks with which a guest runs because its host lacks something: emulation, or no private network.
 fn fallbacks(view: &VmView) -> Option<&'static str> {
     match (view.options.is_emulated, view.options.lacks_private_network) {
         (true, true) => Some("emulated, and without its private network"),
@@ -176,7 +176,7 @@ fn fallbacks(view: &VmView) -> Option<&'static str> {
     }
 }
 
-/// Returns a warning about these substitutes, with the next step.
+/// Returns a warning about a guest's fallbacks, with the next step.
 pub(super) fn fallback_warning(view: &VmView) -> Option<String> {
     Some(format!(
         "VM {} runs {}; `blixard doctor --host {}` says why",
@@ -204,7 +204,8 @@ pub(super) fn status(
     definition: Option<&VmDefinition>,
     replica_status: &[ReplicaView],
 ) -> String {
-    // The rows of the replicas replace their summary, unless that also tells of one without a host.
+    // The rows of the single replicas replace the summary row. The summary stays if a wanted replica has no host,
+    // because no other row says so.
     let has_all_replicas = replica_status.len() >= usize::from(view.options.replicas_wanted);
     let mut table = details(view);
     if !replica_status.is_empty() && has_all_replicas {
@@ -212,6 +213,7 @@ pub(super) fn status(
     }
     if let Some(definition) = definition {
         let mut default = VmDefinition::new(definition.name.clone(), definition.image.clone());
+        // Each property that differs from `default` gets a row. A new VM has a balloon, so only its absence gets a row.
         default.hardware.balloon = definition.hardware.balloon.map(|_| true);
         let is_shown = |property: &str| {
             IN_DETAILS.contains(&property)

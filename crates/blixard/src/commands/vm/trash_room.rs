@@ -4,7 +4,8 @@ use blixard_api::{Client, VmView};
 
 use crate::support::output;
 
-/// A trash erases its entries while less than this part of their file system is free, or less than the minimum.
+/// A trash erases its entries while the free space of their file system is below a reserve: the size divided by
+/// `RESERVE_DIVISOR`, and at least `RESERVE_MIB_MIN`.
 const RESERVE_DIVISOR: u64 = 10;
 const RESERVE_MIB_MIN: u64 = 1024;
 
@@ -12,7 +13,7 @@ fn is_short_of_space(size_mib: u64, free_mib: u64) -> bool {
     free_mib < RESERVE_MIB_MIN.max(size_mib / RESERVE_DIVISOR)
 }
 
-/// Prints a warning for each VM whose pool is short of space. Without a list of pools, the deletion goes on.
+/// Prints a warning for each VM whose pool is short of space. Prints nothing if the pools cannot be listed.
 pub(super) async fn warn(client: &Client, vms: &[VmView]) {
     let Ok(pools) = client.pools().await else {
         return;

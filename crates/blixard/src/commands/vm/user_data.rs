@@ -1,4 +1,4 @@
-//! Reads `--user-data` as people save it.
+//! Reads `--user-data`, and accepts the forms in which users save it: gzip, base64, UTF-16 and CRLF line ends.
 
 use std::path::Path;
 

@@ -78,7 +78,7 @@ async fn serve_viewer(
     pass(viewer, screen).await
 }
 
-/// Reports at once what would fail for every viewer.
+/// Opens a trial tunnel, so that an error that would hit every viewer is reported at once.
 async fn check_screen(client: &Client, name: &VmName) -> anyhow::Result<()> {
     let Err(error) = client.tunnel_to_screen(name).await else {
         return Ok(());
@@ -135,6 +135,7 @@ async fn check_password(
 
     // Every other version counts as 3.3, in which the server alone chooses the security type.
     if [VERSION, b"RFB 003.007\n"].contains(&&version) {
+        // Offers a list of one security type.
         viewer.write_all(&[1, SECURITY_PASSWORD]).await?;
         let chosen = viewer
             .read_u8()
@@ -153,7 +154,8 @@ async fn check_password(
         .read_exact(&mut answer)
         .await
         .context("read the viewer's password")?;
-    // The time of this comparison tells nothing, because no challenge is used twice.
+    // This comparison need not take constant time, because no challenge is used twice. In the result that follows, 0
+    // means success and 1 means failure.
     if answer == response(password, challenge) {
         return Ok(viewer.write_u32(0).await?);
     }

@@ -17,12 +17,13 @@ use crate::support::retry::{RETRY_DELAY, RETRY_TIMEOUT, patiently};
 use crate::support::terminal::LogFilter;
 use crate::support::{interrupt, output};
 
-/// Line of init before the workload's output, and the beginning of its line afterwards.
+/// Line that the guest's init prints just before the workload's output.
 const BEGIN: &[u8] = b"blixard-init: starting the workload\r\n";
+/// Beginning of the line that init prints after the workload has ended. No workload resets its colours with `0;0;0`.
 const END: &[u8] = b"\x1b[0;0;0m\r\nblixard-init: ";
-/// Output after that beginning, beyond which the workload has only quoted it.
+/// Maximum output that follows the real `END`. If more follows, the workload itself has printed those bytes.
 const AFTER_END_BYTES_MAX: usize = 512;
-/// Reason of a VM whose workload has failed, before the code.
+/// Beginning of a VM's `reason` when its workload has failed. The exit code follows.
 const EXITED: &str = "the workload exited with code ";
 /// Time for the stop or the deletion of the VM.
 const LIMIT: Limit = Limit {
@@ -46,7 +47,7 @@ fn position_of(wanted: &[u8], bytes: &[u8]) -> Option<usize> {
         .position(|window| window == wanted)
 }
 
-/// Returns true if the rest of a console's output may begin init's last line, or is half of a line end.
+/// Returns true if `rest` must be held back: it may be the beginning of init's last line, or the first half of a CRLF.
 fn may_be_end(rest: &[u8]) -> bool {
     rest.starts_with(END) || END.starts_with(rest) || rest == b"\r"
 }
@@ -58,12 +59,14 @@ fn with_plain_line_ends(bytes: &[u8]) -> Vec<u8> {
 }
 
 impl OwnOutput {
-    /// Notes the position of the next piece. Only a workload writes so much that the log drops its beginning.
+    /// Sets the offset of the next piece in the log. A gap means that the log has dropped bytes, perhaps `BEGIN` among
+    /// them. Only a workload writes that much, so the workload has then begun.
     fn continue_at(&mut self, position: u64) {
         self.has_begun |= position > self.bytes;
         self.bytes = position;
     }
 
+    /// Takes a piece of the console, and returns the bytes that are now known to be the workload's output.
     fn pass(&mut self, piece: &[u8]) -> Vec<u8> {
         self.bytes += piece.len() as u64;
         self.held.extend_from_slice(piece);
@@ -85,7 +88,7 @@ impl OwnOutput {
         with_plain_line_ends(&Vec::from_iter(self.held.drain(..free)))
     }
 
-    /// Returns what was held back in vain, at the end of the console.
+    /// Returns the held bytes that belong to the workload after all. Call this at the end of the console.
     fn rest(self) -> Vec<u8> {
         if !self.has_begun {
             return Vec::new();
@@ -114,7 +117,8 @@ pub(super) async fn follow(client: &Client, start: &Wait, is_removed: bool) -> a
     };
 
     let ended = tokio::select! {
-        // The wait for the start also ends at Ctrl-C.
+        // The wait for the start inside `print_until_end` also ends at Ctrl-C. The interrupt is polled first, so that
+        // the VM is stopped in that case too.
         biased;
         () = interrupted => None,
         ended = print_until_end(client, start) => Some(ended),
@@ -146,7 +150,7 @@ pub(super) async fn follow(client: &Client, start: &Wait, is_removed: bool) -> a
     exit_code(&ended?)
 }
 
-/// Returns the VM when its workload has ended for good.
+/// Prints the workload's output, and returns the VM once the workload has ended for good.
 async fn print_until_end(client: &Client, start: &Wait) -> anyhow::Result<VmView> {
     let name = &start.name;
     let mut end = std::pin::pin!(end_of(client, start));
@@ -169,7 +173,8 @@ async fn print_until_end(client: &Client, start: &Wait) -> anyhow::Result<VmView
 
     let mut position = LogStart::Last(LOG_BYTES_MAX as u64);
     if ended.is_none() {
-        // A followed log has no end.
+        // A followed log never ends by itself. So it is followed only until the VM has ended, and the rest is read
+        // below.
         let mut log = LogReader::open(client, name, true, position, RETRY_TIMEOUT).await?;
         own.continue_at(log.at());
         while ended.is_none() {
@@ -220,6 +225,7 @@ fn has_ended(view: &VmView) -> bool {
 fn exit_code(view: &VmView) -> anyhow::Result<u8> {
     let name = &view.name;
     let reason = view.reason.as_deref().unwrap_or_default();
+    // The guest has stopped although no user asked for that, so its workload has succeeded.
     if view.phase == VmPhase::Stopped.word() && view.desired.power == Power::On {
         return Ok(0);
     }
