@@ -2,9 +2,11 @@
 
 import { failureOf, request } from "./api.js";
 import { element, h, patch } from "./dom.js";
-import { quote, sentence } from "./format.js";
+import { quote } from "./format.js";
 import { icon } from "./icons.js";
-import { hasMajority, may, projectOf, redraw, reloadAll, withHostNames } from "./state.js";
+import { manualLink } from "./manual.js";
+import { hasMajority, may, projectOf, redraw, reloadAll } from "./state.js";
+import { errorText } from "./text.js";
 
 /** Time for which the notice of a successful action stays. Warnings and errors stay until they are closed. */
 const NOTICE_MS = 12_000;
@@ -44,21 +46,19 @@ export function commandLine(text) {
   return h("div.command", h("code", text), h("button", { type: "button", onclick: copy }, "Copy"));
 }
 
-/** @param {Failure | { message: string } | null | undefined} error */
-export const problem = (error) => error && h("p.banner.bad", { role: "alert" }, withHostNames(sentence(error.message)));
+/** @param {Failure | null | undefined} error */
+export const problem = (error) => error && h("p.banner.bad", { role: "alert" }, errorText(error));
 
 /**
  * Shows the result of an action in a corner of the page, with a button for the action that undoes it.
- * @type {(text: string, line: string, tone: "good" | "warn" | "bad", undo?: Action) => void}
+ * @type {(text: Content, line: string, tone: "good" | "warn" | "bad", undo?: Action) => void}
  */
 export function notify(text, line, tone, undo) {
   const close = h("button.close", { "aria-label": "Close", onclick: () => notice.remove() }, "×");
   const undoButton =
     undo && actionButton("Undo", "", { ...undo, run: (say) => undo.run(say).then(() => notice.remove()) });
   const attributes = { class: tone, role: tone !== "good" && "alert" };
-  const notice = element(
-    h("div.notice", attributes, h("p", withHostNames(text)), close, undoButton, commandLine(line)),
-  );
+  const notice = element(h("div.notice", attributes, h("p", text), close, undoButton, commandLine(line)));
   const notices = /** @type {HTMLElement} */ (document.getElementById("notices"));
   notices.append(notice);
   if (notices.children.length > NOTICES_MAX) notices.firstChild?.remove();
@@ -84,18 +84,18 @@ function projectOfPage() {
  * @param {"primary" | "risky" | false} [options.kind]
  * @param {import("./icons.js").IconName} [options.picture]
  * @param {string} [options.title]
- * @param {boolean} [options.worksAlone] True if one node can carry it out, without a majority.
+ * @param {boolean} [options.worksAlone] True if one host can carry it out, without a majority.
  */
 export function button(label, onclick, { subject, role = "operator", project, kind, picture, title, worksAlone } = {}) {
   let obstacle = "";
   if (!may(role, project ?? projectOfPage())) obstacle = `This needs the role ${role}.`;
-  else if (!hasMajority() && !worksAlone) obstacle = "This needs a majority of the voters.";
+  else if (!hasMajority() && !worksAlone) obstacle = "This needs a majority of the hosts.";
   async function press() {
     if (obstacle) return;
     try {
       await onclick();
     } catch (error) {
-      notify(sentence(failureOf(error).message), title ?? command("doctor"), "bad");
+      notify(errorText(failureOf(error)), title ?? command("doctor"), "bad");
     }
   }
   const attributes = {
@@ -178,30 +178,35 @@ export function openDialog(kind) {
  * @template T
  * @param {object} form
  * @param {string} form.title
+ * @param {string} [form.manual] Page of the manual.
  * @param {Content} [form.text]
  * @param {Content} [form.fields]
  * @param {string} form.submit
  * @param {boolean} [form.isDestructive]
+ * @param {boolean} [form.isLarge]
  * @param {(values: Values, form: HTMLFormElement) => Action<T>} form.plan Returns the action for the fields' values.
  * @param {(form: HTMLFormElement, name: string) => void | Promise<void>} [form.onInput] Changes fields that depend on
  * another.
  */
-export function openForm({ title, text, fields, submit, isDestructive, plan, onInput }) {
-  const dialog = openDialog();
-  const heading = h("h2", { id: "dialog-title" }, title);
+export function openForm({ title, manual, text, fields, submit, isDestructive, isLarge, plan, onInput }) {
+  const dialog = openDialog(isLarge ? "large" : undefined);
+  const heading = h("div.toolbar", h("h2", { id: "dialog-title" }, title), manual && manualLink(manual));
   const close = (/** @type {string} */ label) => h("button", { type: "button", onclick: () => dialog.close() }, label);
   const form = () => /** @type {HTMLFormElement} */ (dialog.querySelector("form"));
   const planned = () => plan(/** @type {Values} */ (Object.fromEntries(new FormData(form()))), form());
   let [line, isBusy, timer, version] = ["", false, 0, 0];
   /** Result of the check, or the progress or error of the action. @type {Content} */
   let status;
+  /** @type {Content} */
+  let notes;
+  let hasInput = false;
   /** Ends when `onInput` has changed the fields, with its errors. @type {Promise<unknown[]>} */
   let changing = Promise.resolve([]);
 
   function draw() {
     const confirm = h("button", { class: isDestructive ? "danger" : "primary", "aria-disabled": `${isBusy}` }, submit);
     const buttons = h("div.buttons", close(isBusy ? "Close" : "Cancel"), confirm);
-    const foot = h("footer", h("div.status", { role: "status" }, status), commandLine(line), buttons);
+    const foot = h("footer", h("div.status", { role: "status" }, status, notes), commandLine(line), buttons);
     // A field of a closed section cannot show its problem.
     const reveal = (/** @type {Event} */ { target }) =>
       /** @type {Element} */ (target).closest("details")?.setAttribute("open", "");
@@ -218,6 +223,7 @@ export function openForm({ title, text, fields, submit, isDestructive, plan, onI
 
   /** @param {Event} [event] */
   function oninput(event) {
+    hasInput ||= Boolean(event);
     const change = event && onInput?.(form(), /** @type {HTMLInputElement} */ (event.target).name);
     if (change) follow(change);
     replan(event ? CHECK_AFTER_MS : 0);
@@ -242,9 +248,13 @@ export function openForm({ title, text, fields, submit, isDestructive, plan, onI
     const action = planned();
     const own = ++version;
     line = action.command;
+    notes = action.notes;
     draw();
+    // Before any input, the user has made no mistake. So a refusal is only a note then.
+    const refusal = (/** @type {Failure} */ error) =>
+      hasInput ? problem(error) : h("p.banner.warn", errorText(error));
     async function check() {
-      const result = form().matches(":valid") ? await action.check?.().catch(problem) : null;
+      const result = form().matches(":valid") ? await action.check?.().catch(refusal) : null;
       if (own === version && !isBusy) say(result);
     }
     clearTimeout(timer);
@@ -261,6 +271,7 @@ export function openForm({ title, text, fields, submit, isDestructive, plan, onI
     const [stale] = await changing;
     const action = planned();
     line = action.command;
+    notes = null;
     say(null);
     try {
       if (stale) throw stale;
@@ -271,12 +282,12 @@ export function openForm({ title, text, fields, submit, isDestructive, plan, onI
       } else {
         dialog.close();
         const warning = action.warning?.(answer);
-        notify(warning ?? action.done ?? "Done.", action.command, warning ? "warn" : "good", action.undo);
+        notify(warning || (action.done ?? "Done."), action.command, warning ? "warn" : "good", action.undo);
       }
     } catch (error) {
       isBusy = false;
       if (dialog.open) say(problem(failureOf(error)));
-      else notify(sentence(failureOf(error).message), action.command, "bad");
+      else notify(errorText(failureOf(error)), action.command, "bad");
     }
     reloadAll();
   }
@@ -284,13 +295,14 @@ export function openForm({ title, text, fields, submit, isDestructive, plan, onI
   draw();
   oninput();
   dialog.showModal();
-  // Enter must not confirm a deletion by accident.
-  if (!fields) dialog.querySelector(/** @type {"button"} */ (".buttons button"))?.focus();
+  // Without fields, the focus is on Cancel: Enter must not confirm a deletion by accident.
+  const first = fields ? ".fields :is(input:not([type=hidden], [type=radio]), select, textarea)" : ".buttons button";
+  dialog.querySelector(/** @type {"input"} */ (first))?.focus();
 }
 
-/** Describes an input with its label. @type {(label: string, name: string, attributes?: object) => Described} */
-export const field = (label, name, attributes) =>
-  h("label", label, h("input", { name, autocomplete: "off", spellcheck: "false", ...attributes }));
+/** Describes an input with its label, which gets the attribute `class`. @type {(label: string, name: string, attributes?: Record<string, unknown>) => Described} */
+export const field = (label, name, { class: kind, ...attributes } = {}) =>
+  h("label", { class: kind }, label, h("input", { name, autocomplete: "off", spellcheck: "false", ...attributes }));
 
 /** Describes an input for several lines. @type {(label: string, name: string, text: string, rows: number) => Described} */
 export const textField = (label, name, text, rows) =>
@@ -301,6 +313,10 @@ export const textField = (label, name, text, rows) =>
 /** Describes a list to choose from. @type {(label: string, name: string, options: Choice[], selected?: unknown) => Described} */
 export function choice(label, name, options, selected) {
   const pairs = options.map((option) => (Array.isArray(option) ? option : [option, option]));
+  // A value from the command line stays available, although the list lacks it.
+  if (typeof selected === "string" && selected && pairs.every(([value]) => `${value}` !== selected)) {
+    pairs.push([selected, selected]);
+  }
   const items = pairs.map(([value, text]) => h("option", { value, selected: `${value}` === `${selected}` }, text));
   return h("label", label, h("select", { name }, items));
 }

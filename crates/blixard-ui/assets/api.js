@@ -4,7 +4,7 @@
 const RECONNECT_MS = 2000;
 /** Most tries of a request whose connection is lost. */
 const TRIES_MAX = 3;
-const SERVER = location.protocol === "https:" ? "its node" : "`blixard ui`";
+const SERVER = location.protocol === "https:" ? "its host" : "`blixard ui`";
 const UNAUTHORIZED = 401;
 /** Stands for all projects in which the user has a role. */
 export const ALL_PROJECTS = "*";
@@ -12,8 +12,8 @@ export const ALL_PROJECTS = "*";
 /** Aborts when the server no longer knows this browser. Its reason is the server's fault. */
 export const login = new AbortController();
 
-/** @type {(fault: { kind?: string, code?: Api["ErrorCode"], message: string }) => Failure} */
-export const failure = ({ kind, code, message }) => Object.assign(new Error(message), { kind, code });
+/** @type {(fault: { kind?: string, code?: Api["ErrorCode"], message: string, parts?: Api["FaultParts"] | null }) => Failure} */
+export const failure = ({ kind, code, message, parts }) => Object.assign(new Error(message), { kind, code, parts });
 const unreachable = () =>
   failure({ kind: "unavailable", message: `the dashboard's server does not answer: check that ${SERVER} runs` });
 const csrf = () => localStorage.getItem("csrf") ?? "none";
@@ -65,7 +65,7 @@ export async function send(method, address, body, headers = {}) {
   for (let tries = 1, lost; ; tries++) {
     const response = await fetch(address, options).catch(() => Promise.reject(unreachable()));
     if (response.ok) return response;
-    const unknown = { message: `the node answered with status ${response.status}` };
+    const unknown = { message: `the host answered with status ${response.status}` };
     const error = failure(await response.json().catch(() => unknown));
     if (response.status === UNAUTHORIZED && !headers["x-blixard-token"]) login.abort(error);
     // The error of a later try does not say whether the lost one took effect.
@@ -120,7 +120,7 @@ export async function requestBackups(route, parameters, onProgress) {
   });
   const reader = (await send(route.split(" ")[0], url(route, parameters))).body?.getReader();
   for (let bytes; (bytes = (await reader?.read())?.value);) take(bytes);
-  if (!isComplete) throw failure({ kind: "unavailable", message: "the connection to the node was lost" });
+  if (!isComplete) throw failure({ kind: "unavailable", message: "the connection to the host was lost" });
   return backups;
 }
 

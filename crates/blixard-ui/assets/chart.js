@@ -1,4 +1,4 @@
-// Graphs of the key figures that a node stores about itself and its VMs.
+// Graphs of the metrics that a node stores about itself and its VMs.
 // @ts-nocheck
 
 import { call } from "./api.js";
@@ -8,14 +8,14 @@ import { changesOf, redraw, resource } from "./state.js";
 import { card, loaded } from "./widgets.js";
 
 /** Spans to choose from, in seconds. */
-const SPANS_S = { "1 hour": 3600, "6 hours": 21_600, "2 days": 172_800 };
+const SPANS_S = { "10 min": 600, "1 hour": 3600, "6 hours": 21_600, "2 days": 172_800 };
 /** Size of a graph's coordinates. It is stretched to the space that it has. */
 const [WIDTH, HEIGHT] = [1000, 100];
 /** Steps between two samples from which the line is interrupted. */
 const GAP_STEPS = 2;
 /** Graphs, each with the least value at its top, so that noise stays small, and its lines by field. */
 const GRAPHS = [
-  { title: "Processors", format: (permille) => `${permille / 10} %`, top: 1000, lines: { cpu_permille: "" } },
+  { title: "CPU", format: (permille) => `${permille / 10} %`, top: 1000, lines: { cpu_permille: "" } },
   { title: "Memory", format: bytes, top: 2 ** 20, lines: { memory_bytes: "" } },
   { title: "Disk", format: bytes, top: 2 ** 20, lines: { disk_bytes: "" } },
   {
@@ -27,7 +27,7 @@ const GRAPHS = [
 ];
 
 /** Time between two marks of the axis in seconds, by the span. */
-const MARKS_S = { 3600: 900, 21_600: 3600, 172_800: 43_200 };
+const MARKS_S = { 600: 120, 3600: 900, 21_600: 3600, 172_800: 43_200 };
 
 /** Returns the marks of the time axis, at round local times: the place as a fraction of the width, and the text. */
 function marks(now, spanS) {
@@ -52,12 +52,16 @@ function withoutGaps({ samples, step_s: stepS }) {
 }
 
 /** Describes a graph with the values of the sample nearest to `pointed`, a fraction of its width. */
-function graph({ title, format, top: leastTop, lines }, history, capacity, { spanS, pointed, point }) {
+function graph({ title, format, top: leastTop, lines }, all, capacity, { spanS, pointed, point }) {
   const fields = Object.keys(lines);
-  if (history.samples[0][fields[0]] === null) return null;
+  // A host cannot measure the traffic of every guest, or in every run.
+  const history = { ...all, samples: all.samples.filter((sample) => fields.every((field) => sample[field] != null)) };
+  if (history.samples.length === 0) {
+    return h("figure.graph.blank", h("figcaption", h("strong", title)), h("p.empty", "Not measured in this time."));
+  }
   const highest = Math.max(...history.samples.flatMap((sample) => fields.map((field) => sample[field])));
   const rounded = leastTop * 2 ** Math.max(0, Math.ceil(Math.log2(highest / leastTop)));
-  const top = Math.max(highest, capacity[fields[0]] || (title === "Processors" ? leastTop : rounded));
+  const top = Math.max(highest, capacity[fields[0]] || (title === "CPU" ? leastTop : rounded));
   const x = (sample) => Math.max(0, WIDTH * (1 - (history.now - sample.at) / (spanS * 1000)));
   const distance = (sample) => Math.abs(x(sample) - (pointed ?? 1) * WIDTH);
   const shown = history.samples.reduce((best, sample) => (distance(sample) <= distance(best) ? sample : best));
@@ -102,7 +106,7 @@ function graph({ title, format, top: leastTop, lines }, history, capacity, { spa
 /** Follows the history at `urlOf(spanS)`. Returns a function that describes its graphs, given the node that has it,
  * and the capacities by field, which are the tops of the graphs. */
 export function historyCard(urlOf, signal) {
-  let [spanS, node, history, controller, pointed] = [Object.values(SPANS_S)[0], null, null, null, null];
+  let [spanS, node, history, controller, pointed] = [SPANS_S["1 hour"], null, null, null, null];
   function select(seconds) {
     controller?.abort();
     [spanS, controller] = [seconds, new AbortController()];
@@ -118,7 +122,7 @@ export function historyCard(urlOf, signal) {
     h("button", { "aria-pressed": `${seconds === spanS}`, onclick: () => select(seconds) }, text);
   const graphs = (value, capacity) =>
     value.samples.length === 0
-      ? h("p.empty", "There are no figures for this time yet.")
+      ? h("p.empty", "There are no metrics for this time yet.")
       : h(
           "div.graphs",
           GRAPHS.map((kind) => graph(kind, value, capacity, { spanS, pointed, point })),

@@ -23,11 +23,13 @@ export function h(name, ...children) {
 /** Makes the children of `parent` match the descriptions. @type {(parent: Element, ...children: Content[]) => void} */
 export function patch(parent, ...children) {
   const identity = (description) => `${description.tag} ${description.key ?? description.attributes.class}`;
+  const wanted = children.flat(Infinity).filter((child) => child != null && child !== false);
+  const given = new Set(wanted.filter((child) => child instanceof Node));
   const reusable = Map.groupBy(parent.childNodes, (node) => {
     if (node instanceof Text) return "text";
-    return described.has(node) ? identity(described.get(node)) : null;
+    // A DOM node that the caller passes must not become the element of another description.
+    return described.has(node) && !given.has(node) ? identity(described.get(node)) : null;
   });
-  const wanted = children.flat(Infinity).filter((child) => child != null && child !== false);
   const nodes = wanted.map((child) => {
     if (child instanceof Node) return child;
     if (child.tag) return update(reusable.get(identity(child))?.shift() ?? create(parent, child.tag), child);

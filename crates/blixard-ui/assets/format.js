@@ -45,13 +45,6 @@ export function quote(word) {
   return /^[\w@%+:,./-][\w@%+=:,./-]*$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`;
 }
 
-/** Adds the unit that people mean by a bare number: GiB, but MiB from `mibFrom` on, as memory is often given. */
-export function withUnit(text, mibFrom = Infinity) {
-  const number = text.trim();
-  if (!/^\d+(\.\d+)?$/.test(number)) return text;
-  return number + (Number(number) < mibFrom ? "G" : "M");
-}
-
 /** Escape sequences and control characters, except line ends and tabs. */
 const CONTROLS = /\x1b(?:\[[0-?]*[ -/]*[@-~]|[\]P^_][^\x07\x1b]*(?:\x07|\x1b\\)|[ -/]*[0-~])|[\0-\x08\x0b-\x1f\x7f]/g;
 

@@ -12,7 +12,7 @@ const POLL_MS = 500;
 /** Codes of the failures of a node after which the host of the dashboard's server may still succeed. */
 const LEFT_TO_SERVER = ["address_not_allowed", "download_failed"];
 /** Marks a source as an image in a registry. Without a registry after it, the image is on Docker Hub. */
-const REFERENCE = "docker://";
+export const REFERENCE = "docker://";
 const ENDINGS = /(\.(qcow2|img|raw|iso|vmdk|vdi|vhdx?|ova|box|tar|zip|gz|xz|zst|bz2))+$/;
 
 /** @typedef {{ name: string, status: { step: string, bytes_done: number, bytes_total: number | null, failure: string | null } }} Import */
@@ -25,12 +25,20 @@ export let imports = { value: undefined, error: null };
 const listImports = () => call("GET", "/imports");
 const address = (/** @type {string} */ name) => `/imports/${encodeURIComponent(name)}`;
 
-/** @type {() => Promise<CatalogEntry[]>} */
-export const loadCatalog = () => call("GET", "/catalog");
+/** Loads the images that can be downloaded by name. @returns {Promise<CatalogEntry[]>} */
+export async function loadCatalog() {
+  /** @type {CatalogEntry[]} */
+  const entries = await call("GET", "/catalog");
+  // The descriptions stand in lists to choose from, which cannot show code.
+  return entries.map((entry) => ({ ...entry, description: entry.description.replaceAll("`", "") }));
+}
+
 export const cancelImport = (/** @type {string} */ name) => call("DELETE", address(name));
 
 export function followImports() {
-  imports = resource(listImports, login.signal, { afterMs: (all) => all.some((it) => !it.status.failure) && POLL_MS });
+  imports = resource(listImports, login.signal, {
+    afterMs: (all) => all.some((running) => !running.status.failure) && POLL_MS,
+  });
 }
 
 /**
@@ -72,7 +80,7 @@ export async function importImage(name, origin, say, { isData, project } = {}) {
     origin instanceof File ? undefined : await downloadOnNode({ name, ...origin, data: isData }, say, project);
   if (onNode?.isDone) return;
 
-  const own = async () => (await listImports()).find((it) => it.name === name)?.status;
+  const own = async () => (await listImports()).find((running) => running.name === name)?.status;
   if ((await own())?.failure) await cancelImport(name);
 
   /** @type {{ error?: unknown } | undefined} */
@@ -97,14 +105,14 @@ export async function importImage(name, origin, say, { isData, project } = {}) {
 }
 
 /** Returns the name of an image for a file or URL. @param {string} path */
-const nameAfter = (path) =>
+export const nameAfter = (path) =>
   (path.split(/[?#]/)[0].split("/").at(-1) ?? "")
     .toLowerCase()
     .replace(ENDINGS, "")
     .replaceAll(/[^a-z0-9._-]/g, "-");
 
 /** Returns the last part of a reference, with a tag other than the default. @param {string} reference */
-const shortName = (reference) => nameAfter(reference.replace(/(:latest)?(@.*)?$/, ""));
+export const shortName = (reference) => nameAfter(reference.replace(/(:latest)?(@.*)?$/, ""));
 
 /** Returns what the form has for its kind of source, and the error for an empty field. @type {(values: Values, file?: File) => [string, string]} */
 function sourceOf({ source, url, reference }, file) {
@@ -125,6 +133,7 @@ export async function openImportForm() {
     h(`div.fields.wide.for-${kind}`, fields);
   openForm({
     title: "Add an image",
+    manual: "images.md",
     fields: [
       h("div.wide", choice("Source", "source", sources)),
       wide(

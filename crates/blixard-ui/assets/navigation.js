@@ -4,7 +4,7 @@ import { logOut } from "./api.js";
 import { h } from "./dom.js";
 import { roleText } from "./format.js";
 import { icon } from "./icons.js";
-import { taskCount } from "./pages/tasks.js";
+import { runningCount } from "./pages/operations.js";
 import { hostName, isConfined, isOffline, nodes, redraw, state, stateOfHost, vmsOn } from "./state.js";
 import { natural } from "./table.js";
 import { vmState } from "./vm/state.js";
@@ -60,14 +60,14 @@ const rolesOf = ({ role, grants }) => [...new Set(grants?.map(roleText))].join("
 
 /** @type {(groups: Entry[][], current: Entry, search: () => void) => Described} */
 export function side(groups, current, search) {
-  const tasks = taskCount();
+  const running = runningCount();
   const link = (/** @type {Entry} */ entry) =>
     h(
       "a",
       { href: `#/${entry.address}`, "aria-current": entry === current && "page" },
       icon(entry.picture),
       entry.title,
-      entry.address === "tasks" && tasks > 0 && h("span.count", tasks),
+      entry.address === "operations" && running > 0 && h("span.count", running),
     );
   function toggle() {
     isOpen = !isOpen;

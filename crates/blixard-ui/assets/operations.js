@@ -2,8 +2,8 @@
 
 import { command, notify } from "./actions.js";
 import { ALL_PROJECTS, failure, failureOf, needsUpgrade, request } from "./api.js";
-import { sentence } from "./format.js";
 import { pause, projectOf, reloadAll } from "./state.js";
+import { clause, errorText, messageOfField, plainSentence, told } from "./text.js";
 import { hint, progress } from "./widgets.js";
 
 const POLL_MS = 500;
@@ -13,7 +13,10 @@ const FAILURES_MAX = 20;
 /** Describes the progress of an operation that runs. @param {Api["OperationView"]} operation */
 export function progressOf({ progress: now }) {
   const problem = now?.obstacle ?? now?.warning;
-  return [progress(now?.step ?? "ending", now?.bytes_done, now?.bytes_total), problem && hint(sentence(problem))];
+  return [
+    progress(plainSentence(now?.step ?? "ending"), now?.bytes_done, now?.bytes_total),
+    problem && hint(told(problem)),
+  ];
 }
 
 /**
@@ -46,7 +49,7 @@ export async function awaitOperation(id, say) {
   });
   if (operation.failure) {
     const { code, message } = operation.failure;
-    throw failure({ code, message: `the ${operation.description} has failed: ${message}` });
+    throw failure({ code, message: messageOfField(`the ${operation.description} has failed: ${message}`) });
   }
 }
 
@@ -58,7 +61,7 @@ export async function runOperation(body, say, project) {
 
 /** Shows the result of an operation that continues after its form is closed. @type {(id: string, done: string, command: string) => void} */
 export function announce(id, done, line) {
-  const failed = (/** @type {Failure} */ error) => notify(sentence(error.message), line, "bad");
+  const failed = (/** @type {Failure} */ error) => notify(errorText(error), line, "bad");
   awaitOperation(id)
     .then(() => notify(done, line, "good"), failed)
     .finally(reloadAll);
@@ -68,7 +71,7 @@ export function announce(id, done, line) {
 export const cancellation = ({ id, kind, description, vm }) => ({
   command: command("operation", "cancel", id),
   run: () => request("POST /v1/operations/{operation}/cancel", { operation: id }),
-  done: `The ${description} is cancelled.`,
+  done: ["The ", clause(description), " is cancelled."],
   role: kind === "drain" ? "admin" : "operator",
   project: vm ? projectOf(vm) : ALL_PROJECTS,
 });

@@ -16,7 +16,7 @@ export const inProject = (name, project = DEFAULT_PROJECT) =>
 
 /** Loads the names of the projects in which the user is an operator. It is empty if that is only `default`. */
 export async function loadOwnProjects() {
-  const names = (await loadProjects()).map((it) => it.definition.name).filter((name) => may("operator", name));
+  const names = (await loadProjects()).map((view) => view.definition.name).filter((name) => may("operator", name));
   return names.every((name) => name === DEFAULT_PROJECT) ? [] : names;
 }
 
@@ -28,8 +28,8 @@ export const projectChoice = (names, selected) => names.length > 0 && choice("Pr
  * @type {(project: string, name: string, listed: Api["ImageView"][]) => Promise<string>}
  */
 export async function imageNameIn(project, name, listed) {
-  const image = listed.find((it) => it.name === name);
-  if (!image || listed.every((it) => !it.projects?.length)) return name;
+  const image = listed.find((image) => image.name === name);
+  if (!image || listed.every((image) => !image.projects?.length)) return name;
   const own = (await request("GET /v1/images", undefined, undefined, project)).find(({ id }) => id === image.id);
   if (!own) throw new Error(`The image ${name} belongs to another project than ${project}.`);
   return own.name;

@@ -26,7 +26,9 @@ export function rowsField({ label, name, text, columns, parse, format, adds, lac
   const value = /** @type {HTMLInputElement} */ (element(h("input", { type: "hidden", name, value: text })));
   const root = element(h("fieldset.wide.rows"));
   const pairs = (/** @type {RowColumn} */ { choices = [] }) =>
-    choices.map((it) => (Array.isArray(it) ? [String(it[0]), it[1]] : [String(it), String(it)]));
+    choices.map((choice) =>
+      Array.isArray(choice) ? [String(choice[0]), choice[1]] : [String(choice), String(choice)],
+    );
   /** Each row keeps its key, so that its inputs stay when another row is removed. */
   const keyed = (/** @type {string[]} */ cells) => ({ key: crypto.randomUUID(), cells });
   let rows = parse(text).map(keyed);
@@ -77,7 +79,7 @@ export function rowsField({ label, name, text, columns, parse, format, adds, lac
       const remove = {
         type: "button",
         "aria-label": `Remove row ${at + 1} of ${label}`,
-        onclick: () => set(rows.filter((it) => it !== row)),
+        onclick: () => set(rows.filter((other) => other !== row)),
       };
       return h(
         "div.row",

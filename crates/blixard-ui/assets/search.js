@@ -1,4 +1,4 @@
-// The search over all pages.
+// The search over all pages, items and actions.
 
 import { openDialog } from "./actions.js";
 import { request } from "./api.js";
@@ -11,7 +11,7 @@ import { vmAddresses, vmState } from "./vm/state.js";
 
 const SHOWN_MAX = 10;
 
-/** @typedef {{ picture: import("./icons.js").IconName, name: string, detail: string, to: string }} Entry */
+/** @typedef {{ picture: import("./icons.js").IconName, name: string, detail: string, to?: string, run?: () => void }} Entry An entry leads to an address, or runs an action. */
 
 /** Loads the things that no page keeps. @returns {Promise<Entry[]>} */
 async function otherEntries() {
@@ -48,25 +48,37 @@ export function openSearch(pages) {
   };
   /** @type {(node: Host) => Entry} */
   const ofHost = ({ id, addresses, labels: own }) => {
-    const detail = [`host, node ${id}`, ...labels(own), ...addresses].join(" · ");
+    const detail = ["host", ...labels(own), ...addresses].join(" · ");
     return { picture: "host", name: hostName(id), detail, to: `nodes/${id}` };
   };
   const hosts = isConfined() ? [] : nodes();
   const [dialog, entries] = [openDialog("search"), [...pages, ...hosts.map(ofHost), ...vms().map(ofVm)]];
   let [text, position] = ["", 0];
+  /** @type {(words: string[]) => Entry[]} */
+  let actionsFor = () => [];
 
   function find() {
     const words = text.toLowerCase().split(" ").filter(Boolean);
-    const rank = (/** @type {Entry} */ { name }) =>
-      name === text ? 0 : name.startsWith(text) ? 1 : name.includes(text) ? 2 : 3;
-    const found = entries.filter((it) => words.every((word) => `${it.name} ${it.detail}`.toLowerCase().includes(word)));
-    return text ? first(found, (a, b) => rank(a) - rank(b) || natural(a.name, b.name)) : found.slice(0, SHOWN_MAX);
+    if (!text) return entries.slice(0, SHOWN_MAX);
+    function rank(/** @type {Entry} */ entry) {
+      const name = entry.name.toLowerCase();
+      const wanted = words.join(" ");
+      if (name.includes(wanted)) return name === wanted ? 0 : name.startsWith(wanted) ? 1 : 2;
+      return words.every((word) => name.includes(word)) ? 3 : 4;
+    }
+    const matches = (/** @type {Entry} */ { name, detail }) =>
+      words.every((word) => `${name} ${detail}`.toLowerCase().includes(word));
+    // Enter after the name of a VM must open its page, and not begin an action on it.
+    const isAction = (/** @type {Entry} */ entry) => Number(Boolean(entry.run));
+    const found = [...entries, ...actionsFor(words)].filter(matches);
+    return first(found, (a, b) => rank(a) - rank(b) || isAction(a) - isAction(b) || natural(a.name, b.name));
   }
 
   /** @param {Entry} entry */
-  function go({ to }) {
+  function go({ to, run }) {
     dialog.close();
-    location.hash = `#/${to}`;
+    if (run) run();
+    else location.hash = `#/${to}`;
   }
 
   function draw() {
@@ -99,7 +111,7 @@ export function openSearch(pages) {
       "aria-controls": "found",
       "aria-activedescendant": `found-${position}`,
     };
-    const placeholder = "Name, address or label of a VM, host, image, volume or page";
+    const placeholder = "A VM, host, address, label or page, or an action such as “migrate web”";
     patch(
       dialog,
       h("h2.unseen", { id: "dialog-title" }, "Search"),
@@ -112,6 +124,10 @@ export function openSearch(pages) {
   dialog.onclick = ({ target }) => void (target === dialog && dialog.close());
   draw();
   dialog.showModal();
+  import("./setup/search-actions.js").then((loaded) => {
+    actionsFor = loaded.actionsFor;
+    draw();
+  });
   otherEntries().then((others) => {
     entries.push(...others);
     draw();

@@ -241,8 +241,10 @@ export const projectOf = (name) => name.split(".")[1] ?? DEFAULT_PROJECT;
 export function may(role, project) {
   const caller = state.caller.value;
   const grants = caller?.grants?.length ? caller.grants : [{ role: caller?.role ?? "admin", project: null }];
-  const holding = grants.filter((it) => it.project == null || it.project === project || project === ALL_PROJECTS);
-  return holding.some((it) => ROLES.indexOf(it.role) >= ROLES.indexOf(role));
+  const holding = grants.filter(
+    (grant) => grant.project == null || grant.project === project || project === ALL_PROJECTS,
+  );
+  return holding.some((grant) => ROLES.indexOf(grant.role) >= ROLES.indexOf(role));
 }
 
 /** Returns true if the user has roles only in projects. Nodes then refuse all requests about hosts and the cluster. */
@@ -250,8 +252,8 @@ export const isConfined = () => !may("viewer");
 
 /** Returns true if the cluster has a project besides `default`, or a quota. */
 export function hasProjects() {
-  const isInUse = (/** @type {Api["ProjectView"]} */ { definition: it }) =>
-    it.name !== DEFAULT_PROJECT || (it.vms ?? it.vcpus ?? it.memory ?? it.disk) != null;
+  const isInUse = (/** @type {Api["ProjectView"]} */ { definition: project }) =>
+    project.name !== DEFAULT_PROJECT || (project.vms ?? project.vcpus ?? project.memory ?? project.disk) != null;
   return isConfined() || Boolean(state.projects.value?.some(isInUse)) || vms().some(({ name }) => name.includes("."));
 }
 
@@ -273,7 +275,7 @@ export function hostName(id) {
       named.get(name)?.length === 1 ? (name ?? "") : name ? `${name} (${id})` : "";
     names.set(all, new Map(all.map((node) => [node.id, name(node)])));
   }
-  return names.get(all)?.get(id) || `node ${id}`;
+  return names.get(all)?.get(id) || `host ${id}`;
 }
 
 /** Returns the word by which a command takes a host. @param {number | string | null | undefined} id */
@@ -296,9 +298,3 @@ export function vmsOn(id) {
     );
   return placed.get(all)?.get(id) ?? [];
 }
-
-/** Replaces "node 2" in a text of a node with the name of the host. @param {string} text */
-export const withHostNames = (text) =>
-  text.replaceAll(/(?<![\w-])node (\d+)\b/gi, (words, id) =>
-    hostName(Number(id)) === `node ${id}` ? words : hostName(Number(id)),
-  );

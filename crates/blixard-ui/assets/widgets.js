@@ -4,21 +4,24 @@ import { commandLine, problem } from "./actions.js";
 import { h } from "./dom.js";
 import { NONE, bytes, duration, sentence, time } from "./format.js";
 import { icon } from "./icons.js";
-import { hostName, isConfined, nodes, withHostNames } from "./state.js";
+import { hostName, isConfined, nodes } from "./state.js";
+import { eventText } from "./text.js";
 
 const TONES = {
   good: ["ready", "running", "valid", "done", "succeeded", "live", "HA", "attached", "whole", "healthy"],
-  warn: `joining pending preparing starting stopping deleting queued paused unknown moving cordoned draining attaching
+  warn: `joining pending preparing starting stopping deleting queued paused unknown migrating cordoned draining attaching
     detaching copying lagging warn warning`
     .split(/\s+/)
     .concat("HA at risk"),
   bad: ["unreachable", "failed", "rejected", "offline", "lost", "stalled", "error", "failure", "damaged", "unhealthy"],
 };
 
+/** Returns the users' word for a state of the API. @param {string} word */
+export const stateText = (word) => (word === "whole" ? "in sync" : word);
 /** Returns the class that colours a state. @param {string} word */
 export const toneOf = (word) => Object.entries(TONES).find(([, words]) => words.includes(word))?.[0];
 /** @param {string} word */
-export const badge = (word) => h("span.badge", { class: toneOf(word) }, word);
+export const badge = (word) => h("span.badge", { class: toneOf(word) }, stateText(word));
 /** Describes a state by its colour and shape alone, where there is no room for its word. @param {string} word */
 export const dot = (word) => h("span.dot", { class: toneOf(word), role: "img", "aria-label": word, title: word });
 /** @param {string[]} texts */
@@ -30,6 +33,7 @@ export const hostLink = (id, kind, text) =>
 export const nodeLink = (id) => (id == null ? NONE : hostLink(id, "whole", hostName(id)));
 /** @param {string} name */
 export const vmLink = (name) => h("a.name", { href: `#/vms/${name}` }, name);
+export const trashLink = () => h("a", { href: "#/trash" }, "trash");
 /** @type {(items: Content[]) => Content} */
 export const joined = (items) => (items.length ? items.map((item, index) => [index > 0 && ", ", item]) : NONE);
 /** @param {number | null | undefined} unixMs */
@@ -38,9 +42,6 @@ export const moment = (unixMs) => (unixMs == null ? NONE : h("time", time(unixMs
 export const ago = (unixMs) => `${duration(Date.now() - unixMs)} ago`;
 /** @param {Content[]} content */
 export const hint = (...content) => h("div.hint", content);
-
-/** Turns a text of a node into a sentence with the names of hosts. @param {string} text */
-export const told = (text) => withHostNames(sentence(text));
 
 /** Describes links to the first few of many VMs. @param {string[]} names */
 export const someVms = (names) => [
@@ -101,6 +102,6 @@ export function loaded({ value, error }, view) {
 export function latestEvents(events, length) {
   const items = events
     .slice(0, length)
-    .map((it) => h("li", { key: it.number }, moment(it.at), h("span", told(it.text))));
+    .map((event) => h("li", { key: event.number }, moment(event.at), h("span", eventText(event))));
   return items.length ? h("ul.events", items) : h("p.empty", "No events.");
 }

@@ -41,7 +41,7 @@ declare global {
   /** Description of an element, from `h`. */
   type Described = { tag: string; key: unknown; attributes: Record<string, unknown>; children: Content[] };
   type Content = Described | Node | string | number | false | null | undefined | Content[];
-  type Failure = Error & { kind?: string; code?: Api["ErrorCode"] };
+  type Failure = Error & { kind?: string; code?: Api["ErrorCode"]; parts?: Api["FaultParts"] | null };
   type Resource<T> = { value: T | undefined; error: Failure | null };
   /** Starts the loads of a page, and returns a function that describes its content. */
   type Page = (signal: AbortSignal, ...parts: string[]) => () => Content;
@@ -56,15 +56,17 @@ declare global {
     /** Sends the requests. `say` shows how far they are. */
     run: (say: (content: Content) => void) => Promise<T>;
     /** Text for a success. */
-    done?: string;
+    done?: Content;
     /** Returns the text for a success that needs attention, in place of `done`. */
-    warning?: (answer: T) => string | undefined;
+    warning?: (answer: T) => Content;
     /** True if one node can carry it out, without a majority. */
     worksAlone?: boolean;
     /** Action that the notice of a success offers. */
     undo?: Action;
     /** Content that replaces the form after a success. */
     result?: (answer: T) => Content;
+    /** Warnings that follow from the fields alone, so that they show before the form is complete. */
+    notes?: Content;
     /** Asks the node what the action would do. */
     check?: () => Promise<Content>;
     /** Least role. The default is operator. */

@@ -13,13 +13,14 @@ macro_rules! embed {
 const STYLE: &str = concat!(
     include_str!("../assets/layout.css"),
     include_str!("../assets/controls.css"),
+    include_str!("../assets/pickers.css"),
     include_str!("../assets/data.css"),
     include_str!("../assets/picture.css"),
     include_str!("../assets/guest.css"),
 );
 
-/// Name and content of each script and picture in `assets/`.
-const FILES: &[(&str, &str)] = embed![
+/// Name and content of each script, picture and further style in `assets/`.
+pub(crate) const FILES: &[(&str, &str)] = embed![
     "actions.js",
     "api.js",
     "app.js",
@@ -34,6 +35,8 @@ const FILES: &[(&str, &str)] = embed![
     "icon.svg",
     "icons.js",
     "imports.js",
+    "manual.css",
+    "manual.js",
     "navigation.js",
     "operations.js",
     "overview/outage.js",
@@ -41,44 +44,59 @@ const FILES: &[(&str, &str)] = embed![
     "overview/quorum.js",
     "pages/backup-key.js",
     "pages/backups.js",
-    "pages/documents.js",
     "pages/host.js",
     "pages/hosts.js",
     "pages/images.js",
     "pages/journal.js",
-    "pages/lans.js",
     "pages/logs.js",
     "pages/network.js",
-    "pages/notifications.js",
+    "pages/operations.js",
     "pages/overview.js",
-    "pages/settings.js",
-    "pages/tasks.js",
-    "pages/traffic.js",
     "pages/vm.js",
     "pages/vms.js",
     "pages/volumes.js",
+    "pickers/picker.js",
+    "pickers/quantity.js",
+    "pickers/resources.js",
+    "pickers/schedule.js",
     "projects.js",
     "rows.js",
     "search.js",
     "setup/devices.js",
+    "setup/documents.js",
+    "setup/lans.js",
+    "setup/notifications.js",
     "setup/policies.js",
     "setup/pools.js",
     "setup/projects.js",
+    "setup/search-actions.js",
+    "setup/settings.js",
     "setup/sign-on.js",
+    "setup/traffic.js",
+    "setup/trash.js",
     "setup/users.js",
+    "setup/volume-forms.js",
     "state.js",
     "table.js",
+    "text.js",
+    "theme.js",
     "vm/actions.js",
     "vm/attachments.js",
-    "vm/copies.js",
     "vm/details.js",
     "vm/disks.js",
     "vm/form.js",
-    "vm/form/dialogs.js",
+    "vm/form/create.js",
+    "vm/form/edit.js",
+    "vm/form/fields.js",
     "vm/form/lists.js",
     "vm/form/properties.js",
+    "vm/form/protection.js",
+    "vm/form/recovery.js",
     "vm/form/released.js",
+    "vm/form/source.js",
+    "vm/form/volumes.js",
     "vm/hardware.js",
+    "vm/last-writes.js",
     "vm/ports.js",
     "vm/state.js",
     "vm/work.js",
@@ -87,16 +105,17 @@ const FILES: &[(&str, &str)] = embed![
 
 /// Returns true for the scripts that are loaded only when a console, the form of a VM or a rare page is opened.
 fn is_loaded_later(name: &str) -> bool {
-    ["guest/", "setup/", "vm/form/"]
+    ["guest/", "pickers/", "setup/", "vm/form/"]
         .iter()
         .any(|folder| name.starts_with(folder))
 }
 
 /// The page, with the names of its scripts. A browser would otherwise learn of each from the one that imports it.
 static PAGE: LazyLock<String> = LazyLock::new(|| {
+    // The script of the theme is no module.
     let scripts = FILES
         .iter()
-        .filter(|(name, _)| name.ends_with(".js") && !is_loaded_later(name));
+        .filter(|(name, _)| name.ends_with(".js") && *name != "theme.js" && !is_loaded_later(name));
     let links: String = scripts
         .map(|(name, _)| format!("<link rel=\"modulepreload\" href=\"{name}\">\n"))
         .collect();
@@ -197,7 +216,6 @@ mod tests {
             "POST /v1/definitions",
             "the form shows the defaults, and sends the whole definition",
         ),
-        ("POST /v1/trash/empty", FINAL),
         ("POST /v1/vms/{name}/purge", FINAL),
         ("POST /v1/volumes/{volume}/purge", FINAL),
         ("PUT /v1/catalogs/catalog/images/{name}", SHARING),
@@ -213,7 +231,7 @@ mod tests {
     const OPERATION: &str = "the routes of operations do the same";
     const VM_IMPORT: &str =
         "the command line reads the description of the VM, and converts its disks";
-    const FINAL: &str = "each deletion in the dashboard can be undone";
+    const FINAL: &str = "the dashboard deletes for good only from the trash";
     const SHARING: &str = "the dashboard manages one cluster, and this shares with others";
     /// Most bytes that a browser loads for the first page.
     const FIRST_BYTES_MAX: usize = 300 << 10;

@@ -11,6 +11,7 @@
 //! | `/v1/...` | the control API |
 //! | `/socket/v1/...` | a stream of the control API, as a WebSocket |
 //! | `/socket/guests/VM/console`, `shell`, `screen` | the picture of a terminal or screen, as a WebSocket |
+//! | `GET /manual/PAGE.md` | a page of the manual, as HTML |
 //! | `GET /catalog` | the images that can be downloaded by name |
 //! | `/imports`, `/imports/NAME` | lists, begins and cancels the user's imports of images |
 //!
@@ -23,6 +24,7 @@ pub mod decoders;
 mod guard;
 mod imports;
 mod logins;
+mod manual;
 mod screen;
 mod shell;
 mod socket;
@@ -181,8 +183,10 @@ impl Dashboard {
     async fn answer(&self, mut request: Request<Body>, from: IpAddr) -> Result<Response, Refusal> {
         self.guard.check_source(&request)?;
         let path = request.uri().path();
-        if let Some(asset) = assets::find(path).filter(|_| request.method() == Method::GET) {
-            return Ok(asset);
+        if request.method() == Method::GET
+            && let Some(file) = assets::find(path).or_else(|| manual::find(path))
+        {
+            return Ok(file);
         }
         if SIGN_ON_PATHS.contains(&path) && request.method() == Method::GET {
             return Ok(match &self.sign_on {

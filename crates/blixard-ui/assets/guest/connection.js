@@ -3,8 +3,8 @@
 import { button } from "../actions.js";
 import { follow } from "../api.js";
 import { element, h } from "../dom.js";
-import { sentence } from "../format.js";
 import { redraw } from "../state.js";
+import { errorText } from "../text.js";
 
 /**
  * @typedef {object} View
@@ -21,12 +21,14 @@ import { redraw } from "../state.js";
  * @param {boolean} [canEnd] True if the user can end it, and then has to ask for a new one.
  */
 export function attach(address, signal, view, canEnd) {
-  let [text, isOpen, hasEnded] = ["Connecting…", false, false];
+  /** @type {Content} */
+  let text = "Connecting…";
+  let [isOpen, hasEnded] = [false, false];
   /** True until the guest has got the keyboard, after its tab was opened. */
   let wantsFocus = true;
   /** Ends the connection for good. It is set while the tab is closed. @type {(() => void) | undefined} */
   let giveUp;
-  /** @type {(status: string, open: boolean, ended?: boolean) => void} */
+  /** @type {(status: Content, open: boolean, ended?: boolean) => void} */
   function set(status, open, ended = false) {
     [text, isOpen, hasEnded] = [status, open, ended];
     redraw();
@@ -42,7 +44,7 @@ export function attach(address, signal, view, canEnd) {
       onBytes: view.receive,
       onEnd(error) {
         const staysClosed = error ? error.kind === "forbidden" : canEnd;
-        set(error ? sentence(error.message) : "The connection has ended.", false, staysClosed);
+        set(error ? errorText(error) : "The connection has ended.", false, staysClosed);
         giveUp?.();
         return !staysClosed;
       },

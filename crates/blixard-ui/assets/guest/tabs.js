@@ -3,10 +3,11 @@
 import { actionButton, command, notify } from "../actions.js";
 import { failureOf, request, url } from "../api.js";
 import { element, h } from "../dom.js";
-import { plainText, sentence } from "../format.js";
-import { card, nothingYet } from "../widgets.js";
+import { plainText } from "../format.js";
+import { clause, errorText } from "../text.js";
 import { startButton } from "../vm/actions.js";
 import { vmState } from "../vm/state.js";
+import { card, nothingYet } from "../widgets.js";
 import { attach } from "./connection.js";
 import { screen } from "./screen.js";
 import { terminal } from "./terminal.js";
@@ -30,7 +31,7 @@ const whileRunning = (connect) => (signal, name) => {
   let view;
   return (vm) => {
     if (vm.phase === "running") view ??= connect(signal, name, vm);
-    const text = [`VM ${name} is ${vmState(vm)}`, vm.reason && `: ${vm.reason}`, "."];
+    const text = [`VM ${name} is ${vmState(vm)}`, vm.reason && [": ", clause(vm.reason)], "."];
     return (
       view?.(vm) ?? card(null, h("div.empty", nothingYet("shell", text, vm.desired.power === "off" && startButton(vm))))
     );
@@ -78,7 +79,7 @@ const lasting = (kind, guestOf, connect) =>
     };
   });
 
-/** A shell ends with a move or a restart, and its connection may not say so. @param {Vm} vm */
+/** A shell ends with a migration or a restart, and its connection may not say so. @param {Vm} vm */
 const runOf = (vm) => `${vm.id} ${vm.node} ${vm.observed_run}`;
 
 export const shell = lasting("shell", runOf, (name, signal) => {
@@ -97,7 +98,7 @@ export const serial = lasting("console", idOf, (name, signal) => {
 
 const connectedScreen = whileRunning((signal, name) => {
   const report = (/** @type {unknown} */ error) =>
-    notify(sentence(failureOf(error).message), command("vm", "screen", name), "bad");
+    notify(errorText(failureOf(error)), command("vm", "screen", name), "bad");
   const view = screen(`Screen of ${name}`, report);
   const frame = attach(`/guests/${name}/screen`, signal, view);
   return () => frame.describe(LEAVE, view.buttons());

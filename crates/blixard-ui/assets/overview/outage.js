@@ -4,9 +4,11 @@ import { button } from "../actions.js";
 import { h } from "../dom.js";
 import { count, duration, time } from "../format.js";
 import { hasMajority, hostName, isOffline, nodes, redraw, state, vms, vmsOn } from "../state.js";
-import { openRecovery } from "../vm/copies.js";
+import { clause } from "../text.js";
+import { openRecovery } from "../vm/form.js";
+import { followLastWrites, lastWritesOffer } from "../vm/last-writes.js";
 import { phase, vmState } from "../vm/state.js";
-import { badge, hint, joined, nodeLink, told, vmLink } from "../widgets.js";
+import { ago, badge, hint, joined, nodeLink, trashLink, vmLink } from "../widgets.js";
 
 /** Most outages that the page tells, and most VMs in each of their lists. */
 const OUTAGES_MAX = 5;
@@ -21,6 +23,8 @@ const TOLD_FOR_MS = 24 * 3_600_000;
  * @property {Api["EventView"]} [ended] The event with which the host came back or was removed.
  * @property {Api["EventView"][]} failovers Events with which its VMs have continued on other hosts.
  */
+
+/** @typedef {Map<string, Api["Snapshot"][]>} LastWrites */
 
 /** Returns the last outage of each host, the newest first. @returns {Outage[]} */
 function outages() {
@@ -53,18 +57,23 @@ function outages() {
   return [...found.values()].reverse();
 }
 
-const isAway = (/** @type {Outage} */ { node }) => nodes().some((it) => it.id === node && it.state === "unreachable");
+const isAway = (/** @type {Outage} */ { node }) =>
+  nodes().some((host) => host.id === node && host.state === "unreachable");
 /** @param {Vm} vm */
 const restartsByItself = (vm) => Boolean(vm.options?.protection?.is_protected);
 
-/** Describes the way in which a VM comes back, as the cluster advises it. @param {Vm} vm */
+/** Describes the copies from which a VM can come back. @param {Vm} vm */
 function remedyText(vm) {
-  if (restartsByItself(vm)) return "HA restarts it in a moment.";
-  const advice = vm.options?.recovery;
-  const gap = vm.options?.protection?.gap;
+  if (restartsByItself(vm)) return "restarts by itself in a moment.";
+  const { replicas = [], last_backup: backup, protection } = vm.options ?? {};
+  const hosts = replicas.filter((replica) => replica.state !== "copying").map(({ node }) => hostName(node));
+  const copies = [
+    hosts.length > 0 && `a replica on ${hosts.join(" and ")}`,
+    backup && `a backup from ${ago(backup.point.created_at)}`,
+  ].filter(Boolean);
   return [
-    advice ? `${told(advice)}.` : "It comes back with the host.",
-    gap && hint(`HA has not restarted it: ${told(gap.reason)}`),
+    copies.length > 0 ? `has ${copies.join(", and ")}.` : "has no replica and no backup. It comes back with its host.",
+    protection?.gap && hint("HA has not restarted it: ", clause(protection.gap.reason)),
   ];
 }
 
@@ -76,24 +85,40 @@ function part(title, items) {
   );
 }
 
-/** Describes a VM that runs on from another copy. @type {(event: Api["EventView"], lostAt: number) => Content} */
-function cameBack({ kind, vm: name, node, failover }, lostAt) {
-  const vm = vms().find((it) => it.name === name);
+/** Describes the writes that a VM lacks after a failover. @type {(event: Api["EventView"], outage: Outage) => Content} */
+function missingWrites({ at, vm, failover }, outage) {
   const pointAt = failover?.point_at;
-  const loss =
+  if (failover && pointAt == null) return "It has no disk, so no data is lost.";
+
+  const lostAt = Math.min(at, outage.lost?.at ?? Infinity);
+  const gap =
     pointAt == null
-      ? failover && "It has no disk, so no data is lost."
-      : `Its writes after ${time(pointAt)} are lost: at most ${duration(Math.max(1000, lostAt - pointAt))}.`;
-  const note = kind === "disk restored" ? "Its disk was restored." : loss;
-  return h("li", vmLink(name ?? ""), " on ", nodeLink(node), " ", vm && badge(vmState(vm)), hint(note));
+      ? "It has an earlier copy of its disks."
+      : `It lacks at most ${duration(Math.max(1000, lostAt - pointAt))} of writes, those after ${time(pointAt)}.`;
+  const host = hostName(outage.node);
+  if (isAway(outage)) return `${gap} If ${host} returns, you get its last writes as a snapshot.`;
+  const isLeft = state.events.some((event) => event.kind === "last writes left" && event.vm === vm && event.at > at);
+  return [gap, isLeft && [` ${host} could make no snapshot of its last writes: see the `, trashLink(), "."]];
 }
 
-/** @param {Outage} outage */
-function story(outage) {
+/** Describes a VM that runs on from another copy. @type {(event: Api["EventView"], outage: Outage, saved?: LastWrites) => Content} */
+function cameBack(event, outage, saved) {
+  const vm = vms().find(({ name }) => name === event.vm);
+  // The snapshot of an earlier outage does not have the writes of this one.
+  const snapshot = isAway(outage) ? undefined : saved?.get(event.vm ?? "")?.at(-1);
+  return h(
+    "li",
+    [vmLink(event.vm ?? ""), " on ", nodeLink(event.node), " ", vm && badge(vmState(vm))],
+    vm && snapshot ? lastWritesOffer(vm, snapshot) : hint(missingWrites(event, outage)),
+  );
+}
+
+/** @type {(outage: Outage, saved?: LastWrites) => Content} */
+function story(outage, saved) {
   const { node, lost, ended, failovers } = outage;
   const own = isAway(outage) ? vmsOn(node).filter((vm) => phase(vm) !== "deleting") : [];
   const down = own.filter((vm) => vm.desired.power === "on");
-  const back = failovers.map((event) => cameBack(event, Math.min(event.at, lost?.at ?? Infinity)));
+  const back = failovers.map((event) => cameBack(event, outage, saved));
   const waiting = down.filter((vm) => !restartsByItself(vm)).map((vm) => vm.name);
 
   const end = ended?.kind === "node removed" ? "is removed now" : "is back";
@@ -137,8 +162,8 @@ function story(outage) {
   );
 }
 
-/** Describes the present outages, and the recent ones that have moved VMs. Without a majority, all is uncertain. */
-export function outageStories() {
+/** Returns the present outages, and the recent ones that have moved VMs. Without a majority, all is uncertain. */
+function toldOutages() {
   if (!hasMajority() || isOffline()) return [];
   function isRecent(/** @type {Outage} */ { node, ended, failovers }) {
     const last = failovers.at(-1);
@@ -148,5 +173,13 @@ export function outageStories() {
   }
   const all = outages();
   const over = all.filter((outage) => !isAway(outage) && isRecent(outage));
-  return [...all.filter(isAway), ...over].slice(0, OUTAGES_MAX).map(story);
+  return [...all.filter(isAway), ...over].slice(0, OUTAGES_MAX);
+}
+
+/** Follows the outages, and returns a function that describes them. @param {AbortSignal} signal */
+export function outageStories(signal) {
+  const vmsThatCameBack = () =>
+    toldOutages().flatMap(({ failovers }) => failovers.slice(0, LISTED_MAX).flatMap(({ vm }) => vm ?? []));
+  const saved = followLastWrites(signal, vmsThatCameBack);
+  return () => toldOutages().map((outage) => story(outage, saved.value));
 }

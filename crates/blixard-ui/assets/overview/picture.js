@@ -8,22 +8,10 @@ import { h } from "../dom.js";
 import { count, mebibytes, roundTrip, sum } from "../format.js";
 import { icon } from "../icons.js";
 import { PATH_LEGEND, lineSample, pathKind } from "../pages/network.js";
-import {
-  hasMajority,
-  hostName,
-  isOffline,
-  nodes,
-  redraw,
-  resource,
-  siteOf,
-  state,
-  stateOfHost,
-  vms,
-  vmsOn,
-} from "../state.js";
+import { hostName, isOffline, nodes, redraw, resource, siteOf, state, stateOfHost, vms, vmsOn } from "../state.js";
 import { natural } from "../table.js";
 import { recovery, vmState } from "../vm/state.js";
-import { badge, dot, hint, load, toneOf } from "../widgets.js";
+import { badge, dot, hint, load, stateText, toneOf } from "../widgets.js";
 
 /** Most boxes. A larger cluster has a box for each site in place of each host. */
 const BOXES_MAX = 6;
@@ -50,7 +38,7 @@ function boxesOf(/** @type {Host[]} */ all) {
   sites.sort((a, b) => b.hosts.length - a.hosts.length || natural(a.site, b.site));
   if (sites.length <= BOXES_MAX) return sites;
   const others = sites.splice(BOXES_MAX - 1);
-  return [...sites, { site: count(others.length, "other site"), hosts: others.flatMap((it) => it.hosts) }];
+  return [...sites, { site: count(others.length, "other site"), hosts: others.flatMap((other) => other.hosts) }];
 }
 
 /** @type {(items: Content[], total: number) => Content} */
@@ -73,13 +61,13 @@ function vmChip(vm) {
 function hostBox(node, replicas) {
   const own = vmsOn(node.id);
   const word = stateOfHost(node);
-  const cordon = state.cordons.value?.find((it) => it.node === node.id);
+  const cordon = state.cordons.value?.find((cordon) => cordon.node === node.id);
   const note = word !== "ready" ? word : cordon ? (cordon.is_draining ? "draining" : "cordoned") : null;
   const { used, capacity } = node;
   const replicaChip = (/** @type {(typeof replicas)[0]} */ { vm, state }) =>
     h(
       "a.chip.replica",
-      { key: vm.id, href: `#/vms/${vm.name}/disks`, title: `Replica of ${vm.name}: ${state}` },
+      { key: vm.id, href: `#/vms/${vm.name}/disks`, title: `Replica of ${vm.name}: ${stateText(state)}` },
       icon("volume"),
       h("span", vm.name),
     );
@@ -88,7 +76,7 @@ function hostBox(node, replicas) {
     h(
       "div.toolbar",
       h("a.name", { href: `#/nodes/${node.id}` }, icon("host"), h("span", hostName(node.id))),
-      note ? badge(note) : node.role === "leader" && hasMajority() && hint("leader"),
+      note && badge(note),
     ),
     capacity.memory_mib > 0
       ? load(
@@ -193,7 +181,9 @@ function pathArcs(boxes, peers) {
 function copyArcs(boxOf) {
   const flows = vms().flatMap((vm) => {
     const { moving_to: target, replicas = [] } = vm.options ?? {};
-    const copies = replicas.filter((it) => it.node !== target).map((it) => ({ vm, node: it.node, kind: it.state }));
+    const copies = replicas
+      .filter((copy) => copy.node !== target)
+      .map((copy) => ({ vm, node: copy.node, kind: copy.state }));
     return target == null ? copies : [...copies, { vm, node: target, kind: "move" }];
   });
   const placed = flows.flatMap(({ vm, node, kind }) => {
@@ -202,10 +192,10 @@ function copyArcs(boxOf) {
   });
   const pairs = Map.groupBy(
     placed,
-    (it) => `${Math.min(it.from, it.to)} ${Math.max(it.from, it.to)} ${it.kind === "move"}`,
+    (flow) => `${Math.min(flow.from, flow.to)} ${Math.max(flow.from, flow.to)} ${flow.kind === "move"}`,
   );
   return [...pairs.values()].map((all) => {
-    const active = all.find((it) => it.kind === "move" || it.kind === "copying");
+    const active = all.find((flow) => flow.kind === "move" || flow.kind === "copying");
     const { vm, node, kind, from, to } = active ?? all[0];
     const what = all.length > 1 ? count(all.length, "VM") : vm.name;
     if (kind === "move") {
@@ -218,7 +208,9 @@ function copyArcs(boxOf) {
         title: `${what} on the way to ${hostName(node)}`,
       };
     }
-    const isBehind = all.some((it) => it.kind === "lagging" || it.kind === "stalled" || it.vm.unknown_since != null);
+    const isBehind = all.some(
+      (flow) => flow.kind === "lagging" || flow.kind === "stalled" || flow.vm.unknown_since != null,
+    );
     const style = isBehind ? "copy behind" : active ? "copy flows" : "copy";
     // The label of a move between the same boxes would cover this one.
     const hasRoom = !narrow.matches && !pairs.has(`${Math.min(from, to)} ${Math.max(from, to)} true`);
@@ -244,7 +236,7 @@ export function clusterPicture(signal) {
     const boxes = boxesOf(nodes());
     const boxOf = new Map(boxes.flatMap(({ hosts }, index) => hosts.map((node) => [node.id, index])));
     const replicas = vms().flatMap((vm) => vm.options?.replicas?.map((copy) => ({ vm, ...copy })) ?? []);
-    const replicasOn = Map.groupBy(replicas, (it) => it.node);
+    const replicasOn = Map.groupBy(replicas, (replica) => replica.node);
     const paths = isOffline() ? [] : pathArcs(boxes, peers.value ?? new Map());
     const copies = isOffline() ? [] : copyArcs(boxOf);
 

@@ -8,6 +8,7 @@ import { announce, awaitOperation, runOperation } from "../operations.js";
 import { NAME, inProject } from "../projects.js";
 import { projectOf, resource, vms } from "../state.js";
 import { table } from "../table.js";
+import { clause, messageOf, prose, told } from "../text.js";
 import { attachButton } from "../vm/attachments.js";
 import { badge, card, header, hint, loaded, moment, nothingYet, progress, someVms, vmLink } from "../widgets.js";
 import { newKey } from "./backup-key.js";
@@ -21,9 +22,9 @@ export async function loadBackups(vm) {
   /** @param {Api["TargetView"]} view */
   async function list({ name: target }) {
     const failed = (/** @type {Failure} */ error) =>
-      void failures.push(`Target ${target} cannot be listed: ${error.message}`);
+      void failures.push(`Target ${target} cannot be listed: ${messageOf(error)}`);
     return ((await requestBackups("GET /v1/targets/{target}/backups", { target, vm }).catch(failed)) ?? []).map(
-      (it) => ({ ...it, target }),
+      (backup) => ({ ...backup, target }),
     );
   }
   const backups = (await Promise.all(targets.map(list))).flat();
@@ -41,6 +42,7 @@ function openTargetForm() {
   );
   openForm({
     title: "Add a target for backups",
+    manual: "backups.md",
     fields: [
       field("Name", "target", { required: true }),
       field("S3 bucket, or a folder that all hosts mount", "location", {
@@ -88,7 +90,7 @@ function openTargetForm() {
         await request("PUT /v1/targets/{target}", { target }, body);
         const { warnings } = await request("POST /v1/targets/{target}/probe", { target });
         for (const warning of warnings)
-          notify(`Target ${target}: ${warning}`, command("backup", "target", "list"), "warn");
+          notify([`Target ${target}: `, clause(warning)], command("backup", "target", "list"), "warn");
       }
       const flags = [
         flag("--endpoint", endpoint),
@@ -104,14 +106,14 @@ function openTargetForm() {
   });
 }
 
-const targetButton = (/** @type {boolean} */ isMain) =>
+export const targetButton = (/** @type {boolean} */ isMain) =>
   button("Add target", openTargetForm, { role: "admin", kind: isMain && "primary", picture: "add" });
 
 /** @param {string} name */
 export function backUpButton(name) {
   async function open() {
     const targets = await request("GET /v1/targets");
-    if (targets.length === 0) throw new Error("the cluster has no target for backups yet: add one first");
+    if (targets.length === 0) throw new Error("the cluster has no target for backups yet: add one on the page Backups");
     openForm({
       title: `Back up ${name}`,
       fields: choice(
@@ -126,11 +128,17 @@ export function backUpButton(name) {
           const { job } = await request("POST /v1/vms/{name}/backups", { name }, { target });
           announce(job, `VM ${name} is backed up.`, line);
         }
-        return { command: line, run, done: "The backup has begun. The tasks show its progress." };
+        return { command: line, run, done: "The backup has begun. The page Operations shows its progress." };
       },
     });
   }
-  return button("Back up now", open, { kind: "primary", picture: "backup", title: command("backup", "create", name) });
+  return button("Back up now", open, {
+    kind: "primary",
+    picture: "backup",
+    title: command("backup", "create", name),
+    subject: name,
+    project: projectOf(name),
+  });
 }
 
 /** @param {Backup} view */
@@ -165,12 +173,16 @@ function verifyButton(subject, target, backup) {
   const plan = () => ({
     command: command("backup", "verify", backup, "--target", target),
     run: (/** @type {(content: Content) => void} */ say) =>
-      requestBackups("POST /v1/targets/{target}/verify", { target, backup }, (it) =>
-        say(progress("reading", it.bytes_done, it.bytes_total)),
+      requestBackups("POST /v1/targets/{target}/verify", { target, backup }, (now) =>
+        say(progress("reading", now.bytes_done, now.bytes_total)),
       ),
     result: (/** @type {Api["Backup"][]} */ all) =>
-      all.some((it) => it.damage)
-        ? all.map((it) => it.damage && h("p.banner.bad", `Backup ${it.id} of ${it.vm} is damaged: ${it.damage}`))
+      all.some((backup) => backup.damage)
+        ? all.map(
+            (backup) =>
+              backup.damage &&
+              h("p.banner.bad", `Backup ${backup.id} of ${backup.vm} is damaged: `, clause(backup.damage)),
+          )
         : h("p.banner.good", `${count(all.length, "backup")} checked: nothing is damaged.`),
   });
   return button(
@@ -178,7 +190,7 @@ function verifyButton(subject, target, backup) {
     () =>
       openForm({
         title: `Verify ${subject}?`,
-        text: "A node reads all content, and compares it with its hashes.",
+        text: "A host reads all content, and compares it with its hashes.",
         submit: "Verify",
         plan,
       }),
@@ -210,7 +222,7 @@ export function backupList(hasFilter) {
   let hasTargets = true;
   const list = table({
     name: "backups",
-    key: (/** @type {Backup} */ it) => `${it.target} ${it.id}`,
+    key: (/** @type {Backup} */ backup) => `${backup.target} ${backup.id}`,
     empty: () =>
       hasTargets
         ? nothingYet("backup", "No backups yet. The tab Backups of a VM makes one, or sets a schedule.")
@@ -223,26 +235,29 @@ export function backupList(hasFilter) {
     columns: [
       [
         "VM",
-        (it) => it.vm,
-        (it) => [it.vm ? vmLink(it.vm) : it.id, it.damage && [" ", badge("damaged"), hint(it.damage)]],
+        (backup) => backup.vm,
+        (backup) => [
+          backup.vm ? vmLink(backup.vm) : backup.id,
+          backup.damage && [" ", badge("damaged"), hint(told(backup.damage))],
+        ],
       ],
       [
         "Made",
-        (it) => it.point?.created_at,
-        (it) => [moment(it.point?.created_at), it.is_scheduled && hint("scheduled")],
+        (backup) => backup.point?.created_at,
+        (backup) => [moment(backup.point?.created_at), backup.is_scheduled && hint("scheduled")],
       ],
-      ["Target", (it) => it.target],
+      ["Target", (backup) => backup.target],
       [
         "Data",
-        (it) => it.point?.data_bytes,
-        (it) => it.point && [bytes(it.point.data_bytes), hint(`${bytes(it.point.added_bytes)} added`)],
+        (backup) => backup.point?.data_bytes,
+        (backup) => backup.point && [bytes(backup.point.data_bytes), hint(`${bytes(backup.point.added_bytes)} added`)],
       ],
       ["Actions", null, buttons],
     ],
   });
   return (/** @type {Listing} */ listing) => {
     hasTargets = listing.hasTargets;
-    return [listing.failures.map((text) => h("p.banner.bad", text)), list(listing.backups)];
+    return [listing.failures.map((text) => h("p.banner.bad", prose(text))), list(listing.backups)];
   };
 }
 
@@ -259,13 +274,13 @@ export function backupsPage(signal) {
     });
   const targetList = table({
     name: "targets",
-    key: (/** @type {Api["TargetView"]} */ it) => it.name,
+    key: (/** @type {Api["TargetView"]} */ target) => target.name,
     empty: () => null,
     columns: [
-      ["Name", (it) => it.name, (it) => h("span.name", it.name)],
-      ["Location", (it) => it.location, (it) => [h("code", it.location), hint(it.endpoint)]],
-      ["Encrypted", (it) => (it.is_encrypted ? "yes" : "no")],
-      ["Scheduled for", (it) => it.vms.length, (it) => someVms(it.vms)],
+      ["Name", (target) => target.name, (target) => h("span.name", target.name)],
+      ["Location", (target) => target.location, (target) => [h("code", target.location), hint(target.endpoint)]],
+      ["Encrypted", (target) => (target.is_encrypted ? "yes" : "no")],
+      ["Scheduled for", (target) => target.vms.length, (target) => someVms(target.vms)],
       ["Actions", null, ({ name }) => [verifyButton(`all on ${name}`, name), removeButton(name)]],
     ],
   });

@@ -1,36 +1,14 @@
 // One host, and the actions on hosts.
 
-import {
-  actionButton,
-  button,
-  checkbox,
-  choice,
-  command,
-  commandLine,
-  confirmButton,
-  field,
-  flag,
-  menu,
-  openForm,
-} from "../actions.js";
+import { actionButton, button, checkbox, command, confirmButton, field, flag, menu, openForm } from "../actions.js";
 import { request, url } from "../api.js";
 import { historyCard } from "../chart.js";
 import { h } from "../dom.js";
-import { MIB, count, duration, labels, mebibytes, sentence } from "../format.js";
+import { MIB, count, duration, labels, mebibytes, quote, sentence } from "../format.js";
 import { icon } from "../icons.js";
 import { rowsField } from "../rows.js";
-import {
-  hostWord,
-  hostName,
-  may,
-  nodes,
-  resource,
-  state,
-  stateOfHost,
-  vmsOn,
-  withHostNames,
-  hasMajority,
-} from "../state.js";
+import { hasMajority, hostName, hostWord, may, nodes, resource, state, stateOfHost, vmsOn } from "../state.js";
+import { told } from "../text.js";
 import {
   badge,
   card,
@@ -48,9 +26,6 @@ import {
 } from "../widgets.js";
 import { vmTable } from "./vms.js";
 
-const HOUR_MS = 3_600_000;
-/** @type {Record<string, number>} */
-const LIFETIMES_MS = { "1h": HOUR_MS, "24h": 24 * HOUR_MS, "7d": 168 * HOUR_MS };
 /** Time after which the checks of a host, and its last figures, are loaded again. */
 export const CHECK_EVERY_MS = 60_000;
 const LISTED_MAX = 20;
@@ -60,7 +35,7 @@ const LISTED_MAX = 20;
  * @type {[string, keyof Api["Resources"], (amount: number) => string, (sample: Api["SampleView"], node: Host) => number][]}
  */
 export const RESOURCES = [
-  ["Processors", "vcpus", String, (sample) => sample.cpu_permille / 1000],
+  ["CPUs", "vcpus", String, (sample) => sample.cpu_permille / 1000],
   ["Memory", "memory_mib", mebibytes, (sample, node) => sample.memory_bytes / MIB / node.capacity.memory_mib],
   ["Disk", "disk_mib", mebibytes, (sample, node) => sample.disk_bytes / MIB / node.capacity.disk_mib],
 ];
@@ -82,47 +57,52 @@ export const lastHour = (node) => request("GET /v1/history", { node, span_s: 360
 
 /** @param {Host} node */
 export function hostState(node) {
-  const cordon = state.cordons.value?.find((it) => it.node === node.id);
+  const cordon = state.cordons.value?.find((cordon) => cordon.node === node.id);
   return [badge(stateOfHost(node)), cordon && [" ", badge(cordon.is_draining ? "draining" : "cordoned")]];
 }
 
 /** Describes what `doctor` has found. @type {(findings: (Api["Finding"] & { node?: number | null })[]) => Content} */
 export function findingList(findings) {
-  const items = findings
-    .slice(0, LISTED_MAX)
-    .map(({ severity, says, advice, node }) =>
+  const items = findings.slice(0, LISTED_MAX).map(({ about, severity, says, advice, node }) =>
+    h(
+      "li",
+      { class: severity === "failure" ? "bad" : "warn" },
+      icon("warn"),
       h(
-        "li",
-        { class: severity === "failure" ? "bad" : "warn" },
-        icon("warn"),
-        h(
-          "div",
-          node != null && [nodeLink(node), ": "],
-          withHostNames(sentence(says)),
-          advice && hint(withHostNames(sentence(advice))),
-        ),
+        "div",
+        node != null && [nodeLink(node), ": "],
+        told(says),
+        // The advice on a silent host is to fail its VMs over and to remove it. Both need a majority.
+        advice && (hasMajority() || about !== "peer") && hint(told(advice)),
       ),
-    );
+    ),
+  );
   return h("ul.findings", items.length ? items : h("li.good", icon("good"), "No problems found."));
 }
 
 function openJoinForm() {
   openForm({
     title: "Add a host",
-    text: "The host needs Linux with Blixard and QEMU installed. It can be anywhere, also behind a NAT.",
+    manual: "hosts.md",
+    text: "Run the command below on a computer that reaches the new host by ssh. It installs Blixard and QEMU there, and joins the host to this cluster. The user must be root, or may use sudo.",
     fields: [
-      choice("The command is valid for", "ttl", Object.keys(LIFETIMES_MS)),
-      field("Hosts that may use it", "uses", { type: "number", min: 1, value: 1, required: true }),
+      field("User and host, as for ssh", "destination", { required: true, placeholder: "root@attic" }),
+      field("Port of ssh", "port", { type: "number", min: 1, max: 65_535, placeholder: "22" }),
+      field("File of the private key", "identity", { placeholder: "as ssh chooses" }),
     ],
-    submit: "Show the command",
-    plan: ({ ttl, uses }) => ({
-      command: command("cluster", "token", "create", "--ttl", ttl, "--uses", uses),
-      run: () => request("POST /v1/tokens", {}, { ttl_ms: LIFETIMES_MS[ttl], uses: Number(uses) }),
-      result: ({ ticket }) => [
-        h("p", "Run this on the new host, which then appears in the overview. The ticket cannot be shown again."),
-        commandLine(`blixard node --join ${ticket}`),
-      ],
-    }),
+    submit: "Copy the command",
+    plan({ destination, port, identity }) {
+      const hosts = destination.match(/\S+/g) ?? "USER@HOST";
+      // The shell would not expand a ~ in quotes.
+      const file = identity.trim().replace(/^~\//, "");
+      const key = file && ` --identity ${identity.trim().startsWith("~/") ? "~/" : ""}${quote(file)}`;
+      const line = command("host", "add", hosts, flag("--port", port)) + key;
+      return {
+        command: line,
+        run: () => navigator.clipboard.writeText(line),
+        done: "The command is copied. The host appears here when the command has finished.",
+      };
+    },
   });
 }
 
@@ -145,7 +125,7 @@ export function moveList(moves) {
       `${sentence(kind)} ${name}`,
       to != null && ` goes to ${hostName(to)}`,
       mode && ` (${mode})`,
-      obstacle && hint(sentence(obstacle.reason)),
+      obstacle && hint(told(obstacle.reason)),
     );
   return moves.length
     ? h(
@@ -153,22 +133,23 @@ export function moveList(moves) {
         moves.slice(0, LISTED_MAX).map(item),
         moves.length > LISTED_MAX && h("li", `and ${moves.length - LISTED_MAX} more`),
       )
-    : hint("Nothing has to move.");
+    : hint("Nothing has to migrate.");
 }
 
 /** @param {number} node */
 function openDrainForm(node) {
   openForm({
     title: `Drain ${hostName(node)}`,
-    text: "Its VMs, volumes and replicas move to other hosts, and it gets no new ones until you end the cordon.",
-    fields: checkbox("Shut guests down that cannot move live", "cold"),
+    manual: "patch-a-host.md",
+    text: "Its VMs, volumes and replicas migrate to other hosts, and it gets no new ones until you end the cordon.",
+    fields: checkbox("Shut guests down that cannot migrate live", "cold"),
     submit: "Drain",
     plan: ({ cold }) => ({
       command: command("host", "drain", hostWord(node), cold && "--cold"),
       check: async () =>
         moveList((await request("GET /v1/nodes/{node}/drain", { node, allows_cold: Boolean(cold) })).moves),
       run: () => request("PUT /v1/nodes/{node}/cordon", { node }, { drains: true, allows_cold: Boolean(cold) }),
-      done: "The drain has begun. The tasks show its progress.",
+      done: "The drain has begun. The page Operations shows its progress.",
     }),
   });
 }
@@ -236,8 +217,8 @@ function openLabelForm({ id: node, labels: present, assigned_labels: assigned = 
 }
 
 /** @param {Host} host */
-function buttons({ id: node, role }) {
-  const [subject, isCordoned] = [hostName(node), state.cordons.value?.some((it) => it.node === node)];
+export function hostButtons({ id: node, role }) {
+  const [subject, isCordoned] = [hostName(node), state.cordons.value?.some((cordon) => cordon.node === node)];
   /** @type {(words: unknown[], run: Action["run"], done: string, role?: Role) => Action} */
   const action = (words, run, done, role = "admin") => ({ command: command(words), run, done, role });
   return [
@@ -298,7 +279,7 @@ function whatIf({ has_majority, vms }) {
       "li",
       vmLink(name),
       to == null
-        ? [" stays down", reason && hint(sentence(reason))]
+        ? [" stays down", reason && hint(told(reason))]
         : [" restarts on ", nodeLink(to), loss_ms != null && `, without its last ${duration(loss_ms)}`],
     );
   return [
@@ -338,7 +319,8 @@ export function hostPage(signal, part) {
           button("Name and labels", () => openLabelForm(node), { role: "admin", picture: "edit" }),
         ],
         facts({
-          Node: `${id}, ${node.role ?? "joining"}`,
+          Number: id,
+          Role: node.role ?? "joining",
           "Last contact":
             node.state === "unreachable" && node.last_contact_ms ? `${duration(node.last_contact_ms)} ago` : null,
           Version: node.version,
@@ -363,7 +345,7 @@ export function hostPage(signal, part) {
       may("operator") &&
         card(
           "Checks",
-          loaded(checkup, (it) => findingList(it.findings.filter(({ severity }) => severity !== "ok"))),
+          loaded(checkup, ({ findings }) => findingList(findings.filter(({ severity }) => severity !== "ok"))),
         ),
       hasMajority() && card("If this host is lost", loaded(loss, whatIf)),
     ),
@@ -383,7 +365,7 @@ export function hostPage(signal, part) {
       header(
         [hostName(id), " ", node && hostState(node)],
         command("host", "show", hostWord(id)),
-        node && buttons(node),
+        node && hostButtons(node),
       ),
       loaded(state.cluster, () => (node ? details(node) : h("p.empty", "The cluster has no such host."))),
     ];

@@ -24,26 +24,26 @@ export async function askHosts(ask) {
   return new Map(answers.flatMap((answer) => (answer.status === "fulfilled" ? [answer.value] : [])));
 }
 
-/** Describes the processors' last hour, from idle to all busy. @param {Api["HistoryView"] | undefined} history */
+/** Describes the CPUs' last hour, from idle to all busy. @param {Api["HistoryView"] | undefined} history */
 function sparkline(history) {
   const points = history?.samples
-    .map((it) => `${100 + (it.at - history.now) / 36_000},${30 - it.cpu_permille * 0.03}`)
+    .map((sample) => `${100 + (sample.at - history.now) / 36_000},${30 - sample.cpu_permille * 0.03}`)
     .join(" ");
   return (
     points &&
     h(
       "svg.sparkline",
-      { viewBox: "0 0 100 30", preserveAspectRatio: "none", role: "img", "aria-label": "Processors in the last hour" },
+      { viewBox: "0 0 100 30", preserveAspectRatio: "none", role: "img", "aria-label": "CPU use in the last hour" },
       h("path", { d: `M${points}h0` }),
     )
   );
 }
 
-const rebalanceButton = () =>
+export const rebalanceButton = () =>
   confirmButton(
     "Rebalance",
     "the hosts",
-    "VMs move live, one after the other.",
+    "VMs migrate live, one after the other.",
     {
       command: command("cluster", "rebalance"),
       check: async () => moveList(await request("GET /v1/cluster/rebalance")),
@@ -68,9 +68,9 @@ export function hostsPage(signal) {
         (node) => hostName(node.id),
         (node) => [
           h("span.name", nodeLink(node.id)),
-          hint(`node ${node.id}, ${node.role ?? "joining"}`),
+          hint(node.role ?? "joining"),
           Object.keys(node.labels).some((key) => key !== "name") &&
-            tags(labels(node.labels).filter((it) => !it.startsWith("name="))),
+            tags(labels(node.labels).filter((label) => !label.startsWith("name="))),
         ],
       ],
       ["State", stateOfHost, hostState],

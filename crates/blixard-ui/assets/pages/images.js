@@ -6,8 +6,9 @@ import { h } from "../dom.js";
 import { bytes, count } from "../format.js";
 import { imports, openImportForm } from "../imports.js";
 import { until } from "../operations.js";
-import { hostWord, hostName, isConfined, may, resource, state } from "../state.js";
+import { hostName, hostWord, isConfined, may, resource, state } from "../state.js";
 import { table } from "../table.js";
+import { messageOfField } from "../text.js";
 import { openCreateForm } from "../vm/form.js";
 import {
   card,
@@ -49,7 +50,10 @@ async function verify(name, node, say) {
     say(progress("reading", now.bytes_done, now.bytes_total));
     return now.state !== "running" && now;
   });
-  if (state !== "sound") throw new Error(failure ?? "the copy is damaged; its host fetches the damaged parts again");
+  if (state !== "sound")
+    throw new Error(
+      failure ? messageOfField(failure) : "the copy is damaged; its host fetches the damaged parts again",
+    );
 }
 
 /** @param {Image} image */
@@ -87,7 +91,7 @@ function openCopyForm({ name, holders }) {
 /** @param {Image} image */
 function buttons(image) {
   const { name, projects } = image;
-  const project = may("operator") ? undefined : projects?.find((it) => may("operator", it));
+  const project = may("operator") ? undefined : projects?.find((owner) => may("operator", owner));
   const loss = project ? `Project ${project} loses the image.` : "This deletes the image from all hosts.";
   return [
     button("Create VM", () => openCreateForm(name), { subject: `from ${name}`, project: ALL_PROJECTS }),

@@ -4,12 +4,16 @@
 import { command } from "../actions.js";
 import { url } from "../api.js";
 import { h } from "../dom.js";
-import { sentence, time } from "../format.js";
-import { ENTRIES_MAX, hostName, prepend, state, stream, withHostNames } from "../state.js";
+import { time } from "../format.js";
+import { ENTRIES_MAX, hostName, prepend, state, stream } from "../state.js";
 import { table } from "../table.js";
-import { badge, card, header, loaded, moment } from "../widgets.js";
+import { clause, eventText, told } from "../text.js";
+import { badge, card, header, hint, loaded, moment } from "../widgets.js";
 
 const TIME = ["Time", (entry) => time(entry.at), (entry) => moment(entry.at)];
+
+/** The kinds of the API say "node" for a host. */
+const kindOf = (event) => event.kind.replace(/^node /, "host ");
 
 export function eventsPage() {
   const list = table({
@@ -19,9 +23,9 @@ export function eventsPage() {
     hasFilter: true,
     columns: [
       TIME,
-      ["Kind", (event) => event.kind, (event) => h("span.tag.whole", event.kind)],
-      ["Event", (event) => withHostNames(sentence(event.text))],
-      ["By", (event) => withHostNames(event.by)],
+      ["Kind", kindOf, (event) => h("span.tag.whole", kindOf(event))],
+      ["Event", (event) => event.text, eventText],
+      ["By", (event) => event.by, (event) => clause(event.by)],
     ],
   });
   return () => [header("Logs", command("events", "-f")), card(null, list(state.events))];
@@ -39,8 +43,8 @@ export function auditPage(signal) {
       TIME,
       ["By", (entry) => entry.client_name ?? entry.client?.slice(0, 10) ?? hostName(entry.node)],
       ["Write", (entry) => entry.action ?? entry.deed.replaceAll(/[_-]/g, " ")],
-      ["Object", (entry) => entry.object],
-      ["Outcome", outcome, (entry) => [badge(outcome(entry)), h("div.hint", entry.rejection)]],
+      ["Object", (entry) => entry.object, (entry) => entry.object && clause(entry.object)],
+      ["Outcome", outcome, (entry) => [badge(outcome(entry)), entry.rejection && hint(told(entry.rejection))]],
     ],
   });
   return () => [header("Logs", command("cluster", "log")), card(null, loaded(entries, list))];

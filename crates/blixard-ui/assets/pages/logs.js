@@ -6,6 +6,7 @@ import { h } from "../dom.js";
 import { count, labels, plainText } from "../format.js";
 import { ENTRIES_MAX, hostName, hostWord, redraw, resource, state } from "../state.js";
 import { query, setQuery, table } from "../table.js";
+import { messageOf, prose } from "../text.js";
 import { badge, card, header, hint, hostChoices, loaded, moment, nodeLink, vmLink } from "../widgets.js";
 
 const EVERY_MS = 5000;
@@ -55,7 +56,7 @@ function search({ node, level, span, text, vm }, signal) {
     /** @type {(node: number, error: Failure) => void} */
     function failed(node, error) {
       if (error.kind === "forbidden") throw error;
-      notes.push(`The lines of ${hostName(node)} are missing: ${error.message}`);
+      notes.push(`The lines of ${hostName(node)} are missing: ${messageOf(error)}`);
     }
     await Promise.all(
       hosts.slice(0, HOSTS_MAX).map((node) => read(node).catch((error) => failed(node, failureOf(error)))),
@@ -94,10 +95,11 @@ export function logsPage(signal) {
           h(
             "div.message",
             line.guest && [vmLink(line.guest), ": "],
-            plainText(line.message),
+            // The output of a guest is shown as it is.
+            line.guest ? plainText(line.message) : prose(plainText(line.message)),
             hint(
               labels(line.fields)
-                .filter((it) => it !== `vm=${line.guest}`)
+                .filter((label) => label !== `vm=${line.guest}`)
                 .join(" "),
             ),
           ),
@@ -138,7 +140,7 @@ export function logsPage(signal) {
       card(
         null,
         h("div.fields.narrow", { onchange }, filters),
-        loaded(found, ({ lines, notes }) => [notes.map((note) => h("p.banner.warn", note)), list(lines)]),
+        loaded(found, ({ lines, notes }) => [notes.map((note) => h("p.banner.warn", prose(note))), list(lines)]),
       ),
     ];
   };

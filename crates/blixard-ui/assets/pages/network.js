@@ -1,12 +1,13 @@
-// Map of the nodes and the paths between them.
+// Map of the hosts and the paths between them.
 // @ts-nocheck
 
 import { command, flag } from "../actions.js";
 import { request } from "../api.js";
 import { h } from "../dom.js";
 import { NONE, rate, roundTrip } from "../format.js";
-import { hostWord, changesOf, hostName, nodes, redraw, resource, state } from "../state.js";
+import { changesOf, hostName, hostWord, nodes, redraw, resource, state } from "../state.js";
 import { table } from "../table.js";
+import { clause } from "../text.js";
 import { card, header, loaded, nodeLink } from "../widgets.js";
 
 /** Most nodes whose paths are shown together. Of a larger cluster, the map shows those of one node. */
@@ -18,13 +19,13 @@ const KINDS = {
   lan: ["direct, local network", "direct"],
   direct_v4: ["direct, IPv4", "direct"],
   direct_v6: ["direct, IPv6", "direct"],
-  peer_relay: ["through a member", "member"],
+  peer_relay: ["through another host", "member"],
   relay: ["through a relay", "relay"],
   none: ["no connection", "none"],
 };
 export const PATH_LEGEND = {
   direct: "direct",
-  member: "through a member",
+  member: "through another host",
   relay: "through a relay",
   none: "no connection",
 };
@@ -135,7 +136,10 @@ export function networkPage(signal) {
       [
         "Path",
         route,
-        (row) => [h("span.whole", lineSample(pathKind(row)[1]), route(row)), h("div.hint", row.path_reason)],
+        (row) => [
+          h("span.whole", lineSample(pathKind(row)[1]), route(row)),
+          h("div.hint", row.path_reason && clause(row.path_reason)),
+        ],
       ],
       ["Round trip", (row) => row.round_trip_us, (row) => roundTrip(row.round_trip_us)],
       [

@@ -8,6 +8,7 @@ import { outageStories } from "../overview/outage.js";
 import { clusterPicture } from "../overview/picture.js";
 import { quorum } from "../overview/quorum.js";
 import { hasMajority, isOffline, may, nodes, resource, state, stateOfHost, usageOfVms, vms } from "../state.js";
+import { told } from "../text.js";
 import { hasReplica, recovery, vmState } from "../vm/state.js";
 import {
   ago,
@@ -21,7 +22,6 @@ import {
   meter,
   nothingYet,
   someVms,
-  told,
   vmLink,
 } from "../widgets.js";
 import { CHECK_EVERY_MS, RESOURCES, findingList, joinButton } from "./host.js";
@@ -33,8 +33,8 @@ import { createButton } from "./vms.js";
 function totals(usage) {
   const states = Map.groupBy(vms(), vmState);
   const [unknown, failed] = ["unknown", "failed"].map((word) => states.get(word)?.length ?? 0);
-  const moving = states.get("moving")?.filter((vm) => vm.phase === "running") ?? [];
-  const running = (states.get("running")?.length ?? 0) + moving.length;
+  const migrating = states.get("migrating")?.filter((vm) => vm.phase === "running") ?? [];
+  const running = (states.get("running")?.length ?? 0) + migrating.length;
   const ready = nodes().filter((node) => stateOfHost(node) === "ready").length;
   /** @type {(title: string, figure: Content, ...rest: Content[]) => Content} */
   const tile = (title, figure, ...rest) => h("div.tile", h("h2", title), h("strong", figure), rest);
@@ -133,15 +133,16 @@ export function overviewPage(signal) {
   const again = { on: /^node /, afterMs: () => CHECK_EVERY_MS };
   const usage = usageOfVms(signal);
   const picture = clusterPicture(signal);
+  const outages = outageStories(signal);
   const checkups = resource(() => askHosts((node) => request("GET /v1/doctor", { node })), signal, again);
   const copy = resource(oldestCopy, signal, { afterMs: () => (state.vms.value ? CHECK_EVERY_MS / 4 : 500) });
 
   function checks(/** @type {Map<number, Api["Checkup"]>} */ all) {
     const found = [...all].flatMap(([node, { findings }]) =>
-      findings.filter((it) => it.severity !== "ok").map((it) => ({ ...it, node })),
+      findings.filter((finding) => finding.severity !== "ok").map((finding) => ({ ...finding, node })),
     );
     // What all hosts say is about the cluster, or about each of them.
-    const merged = [...Map.groupBy(found, (it) => it.says).values()].map((same) =>
+    const merged = [...Map.groupBy(found, (finding) => finding.says).values()].map((same) =>
       same.length > 1 ? { ...same[0], node: null } : same[0],
     );
     const unasked =
@@ -158,7 +159,7 @@ export function overviewPage(signal) {
       const start = "Create a VM from a cloud image, and you have its shell in this page.";
       return [
         quorum(),
-        outageStories(),
+        outages(),
         canAdvise &&
           cluster.vms === 0 &&
           card("Start here", h("div.empty", nothingYet("vm", start, createButton(true), importButton(false)))),

@@ -6,10 +6,11 @@ import { h } from "../dom.js";
 import { bytes, labels, mebibytes } from "../format.js";
 import { hostName, isConfined, state, usageOfVms } from "../state.js";
 import { table } from "../table.js";
+import { plainSentence } from "../text.js";
 import { bulkButtons, powerButton } from "../vm/actions.js";
 import { openCreateForm } from "../vm/form.js";
 import { lastReport, phase, recovery, vmAddresses, vmState } from "../vm/state.js";
-import { badge, card, header, loaded, nodeLink, nothingYet, tags, told, vmLink } from "../widgets.js";
+import { badge, card, header, loaded, nodeLink, nothingYet, tags, vmLink } from "../widgets.js";
 
 /** @param {boolean} isMain */
 export const createButton = (isMain) =>
@@ -17,7 +18,7 @@ export const createButton = (isMain) =>
 
 /** @param {Vm} vm */
 function reason(vm) {
-  const why = ["pending", "failed"].includes(phase(vm)) && vm.reason && told(vm.reason);
+  const why = ["pending", "failed"].includes(phase(vm)) && vm.reason && plainSentence(vm.reason);
   const text = lastReport(vm) ? `last report: ${lastReport(vm)}` : why;
   return text && h("span.reason", { title: text }, text);
 }
@@ -51,7 +52,7 @@ export function vmTable(signal, empty) {
       [
         "CPUs",
         (vm) => used(vm)?.cpu_permille,
-        (vm) => pair(sizeNow(vm).vcpus, used(vm)?.cpu_permille, (it) => `${Math.round(it / 10)} %`),
+        (vm) => pair(sizeNow(vm).vcpus, used(vm)?.cpu_permille, (permille) => `${Math.round(permille / 10)} %`),
       ],
       [
         "Memory",
@@ -60,7 +61,7 @@ export function vmTable(signal, empty) {
       ],
       ["Disk", (vm) => vm.disk_mib, (vm) => pair(mebibytes(vm.disk_mib), used(vm)?.disk_bytes, bytes)],
       [
-        "Recovery",
+        "Protection",
         recovery,
         (vm) => (recovery(vm) === "no copy" ? h("span.hint.whole", "no copy") : badge(recovery(vm))),
       ],

@@ -1,125 +1,32 @@
 // Volumes: disks that outlive their VMs.
 
-import {
-  button,
-  checkbox,
-  choice,
-  command,
-  confirmButton,
-  field,
-  flag,
-  openForm,
-  restoreFromTrash,
-} from "../actions.js";
+import { button, checkbox, choice, command, confirmButton, openForm, restoreFromTrash } from "../actions.js";
 import { ALL_PROJECTS, request } from "../api.js";
 import { h } from "../dom.js";
-import { mebibytes, withUnit } from "../format.js";
+import { mebibytes } from "../format.js";
 import { runOperation } from "../operations.js";
-import { NAME, imageNameIn, inProject, loadOwnProjects, projectChoice } from "../projects.js";
 import { hostName, projectOf, resource, vms } from "../state.js";
 import { natural, table } from "../table.js";
+import { plainSentence } from "../text.js";
 import { failoverText } from "../vm/actions.js";
-import { redefine } from "../vm/work.js";
-import { badge, card, header, hint, joined, loaded, nodeLink, nothingYet, vmLink } from "../widgets.js";
+import { attachVolume } from "../vm/work.js";
+import { badge, card, header, hint, joined, loaded, nodeLink, nothingYet, trashLink, vmLink } from "../widgets.js";
 
 /** @typedef {Api["VolumeView"]} Volume */
 
-const REPLICAS = { type: "number", min: 0, placeholder: "0" };
+// The forms have large pickers, so they are loaded at their first use.
+const forms = () => import("../setup/volume-forms.js");
+
+/** @param {string} [vm] VM that gets the new volume. */
+export const openVolumeForm = async (vm) => (await forms()).openCreateForm(vm);
 
 /** Describes the pool of a disk, and the copies that have yet to move there. @param {Api["DiskPoolView"]} [pool] */
 export function poolText({ name = "default", moves = [], problem } = {}) {
   const moving = moves.map(
     ({ node, percent, failure }) =>
-      `${hostName(node)}: ${failure ?? (percent == null ? "waits" : `${percent} % moved`)}`,
+      `${hostName(node)}: ${failure ? plainSentence(failure) : percent == null ? "waits" : `${percent} % moved`}`,
   );
-  return [`pool ${name}`, problem, ...moving].filter(Boolean).join(" · ");
-}
-
-/** @type {(volume: string, vm: string) => Promise<unknown>} */
-const attach = (volume, vm) =>
-  redefine(vm, (definition) => (definition.volumes = [...(definition.volumes ?? []), volume]));
-
-/** @param {string} [vm] VM that gets the new volume. */
-export async function openVolumeForm(vm) {
-  const listed = await request("GET /v1/images");
-  const images = listed.flatMap(({ name, manifest }) => ("disk" in manifest ? [name] : []));
-  const projects = vm ? [] : await loadOwnProjects();
-  openForm({
-    title: vm ? `Add a volume to ${vm}` : "Create a volume",
-    fields: [
-      field("Name", "volume", { required: true, ...NAME }),
-      projectChoice(projects),
-      field("Size", "size", { required: true, placeholder: "100G" }),
-      field("Replicas on other hosts", "replicas", REPLICAS),
-      field("Pool", "pool", { placeholder: "default" }),
-      choice("Content", "image", [["", "empty"], ...images]),
-    ],
-    submit: "Create",
-    plan({ volume: name, project, size: typed, replicas, pool, image }) {
-      const volume = inProject(name, vm ? projectOf(vm) : project);
-      const size = withUnit(typed);
-      const body = {
-        size,
-        replicas: Number(replicas),
-        pool: pool || undefined,
-        only_new: true,
-      };
-      /** @param {boolean} isDryRun */
-      async function put(isDryRun) {
-        const content = image ? await imageNameIn(projectOf(volume), image, listed) : undefined;
-        await request("PUT /v1/volumes/{volume}", { volume }, { ...body, image: content, dry_run: isDryRun });
-      }
-      const line = command(
-        "volume",
-        "create",
-        volume || "NAME",
-        flag("--size", size),
-        flag("--replicas", replicas),
-        flag("--pool", pool),
-        flag("--image", image),
-      );
-      return {
-        command: vm ? `${line} && ${command("volume", "attach", volume || "NAME", vm)}` : line,
-        check: () => put(true).then(() => null),
-        run: () => put(false).then(() => vm && attach(volume, vm)),
-        done: `Volume ${volume} is created.`,
-      };
-    },
-  });
-}
-
-/** @param {Volume} view */
-function openChangeForm({ name: volume, size_mib, replicas }) {
-  openForm({
-    title: `Change ${volume}`,
-    text: "A volume only grows. Its guest has to grow the file system.",
-    fields: [
-      field("Size", "size", { required: true, value: size_mib % 1024 ? `${size_mib}M` : `${size_mib / 1024}G` }),
-      field("Replicas on other hosts", "replicas", { ...REPLICAS, value: replicas }),
-    ],
-    submit: "Save",
-    plan: ({ size, replicas }) => ({
-      command: command("volume", "set", volume, "--size", withUnit(size), "--replicas", Number(replicas)),
-      run: () => request("PUT /v1/volumes/{volume}", { volume }, { size: withUnit(size), replicas: Number(replicas) }),
-      done: `Volume ${volume} is changed.`,
-    }),
-  });
-}
-
-/** @param {Volume} view */
-async function openMoveForm({ name: volume, node, pool: present }) {
-  const pools = (await request("GET /v1/pools")).filter((it) => node == null || it.node === node);
-  openForm({
-    title: `Move ${volume} to another pool`,
-    text: "Its guest keeps running. Its replicas follow.",
-    fields: choice("Pool", "pool", [...new Set(pools.map(({ name }) => name))], present?.name),
-    submit: "Move",
-    plan: ({ pool }) => ({
-      command: command("volume", "move", volume, "--pool", pool),
-      run: () => request("PUT /v1/volumes/{volume}", { volume }, { pool }),
-      done: `Volume ${volume} moves to pool ${pool}.`,
-    }),
-  });
+  return [`pool ${name}`, problem && plainSentence(problem), ...moving].filter(Boolean).join(" · ");
 }
 
 /** @param {Volume} view */
@@ -138,7 +45,7 @@ function openAttachForm({ name: volume }) {
     submit: "Attach",
     plan: ({ vm }) => ({
       command: command("volume", "attach", volume, vm),
-      run: () => attach(volume, vm),
+      run: () => attachVolume(volume, vm),
       done: `VM ${vm} gets volume ${volume}.`,
     }),
   });
@@ -167,8 +74,8 @@ function buttons(view) {
     vm
       ? button("Detach", () => openDetachForm(view, vm), { subject: volume, project })
       : button("Attach", () => openAttachForm(view), { subject: volume, project }),
-    button("Change", () => openChangeForm(view), { subject: volume, project }),
-    button("Move", () => openMoveForm(view), { subject: volume, project }),
+    button("Change", async () => (await forms()).openChangeForm(view), { subject: volume, project }),
+    button("Move", async () => (await forms()).openMoveForm(view), { subject: volume, project }),
     !vm &&
       view.copies.length > 0 &&
       confirmButton("Fail over", volume, "Its newest replica takes its place.", {
@@ -185,7 +92,7 @@ function buttons(view) {
         {
           command: command("volume", "delete", volume),
           run: () => request("DELETE /v1/volumes/{volume}", { volume }),
-          done: `Volume ${volume} is deleted.`,
+          done: [`Volume ${volume} is deleted.`, view.node != null && [" It is in the ", trashLink(), "."]],
           project,
           undo: view.node == null ? undefined : restoreFromTrash(view.id, volume),
         },
@@ -197,37 +104,36 @@ function buttons(view) {
 export const volumeTable = (empty, hasFilter) =>
   table({
     name: "volumes",
-    key: (/** @type {Volume} */ it) => it.id,
+    key: (/** @type {Volume} */ volume) => volume.id,
     empty,
     hasFilter,
     order: "Name",
     columns: [
-      ["Name", (it) => it.name, (it) => h("span.name", it.name)],
-      ["State", (it) => it.state, (it) => badge(it.state)],
-      ["Size", (it) => it.size_mib, (it) => mebibytes(it.size_mib)],
-      ["VM", (it) => it.vm, (it) => it.vm && vmLink(it.vm)],
-      ["Host", (it) => it.node, (it) => [nodeLink(it.node), hint(poolText(it.pool))]],
+      ["Name", (volume) => volume.name, (volume) => h("span.name", volume.name)],
+      ["State", (volume) => volume.state, (volume) => badge(volume.state)],
+      ["Size", (volume) => volume.size_mib, (volume) => mebibytes(volume.size_mib)],
+      ["VM", (volume) => volume.vm, (volume) => volume.vm && vmLink(volume.vm)],
+      ["Host", (volume) => volume.node, (volume) => [nodeLink(volume.node), hint(poolText(volume.pool))]],
       [
         "Replicas",
-        (it) => it.copies.length,
-        (it) => joined(it.copies.map(({ node, state }) => [nodeLink(node), " ", badge(state)])),
+        (volume) => volume.copies.length,
+        (volume) => joined(volume.copies.map(({ node, state }) => [nodeLink(node), " ", badge(state)])),
       ],
       ["Actions", null, buttons],
     ],
   });
 
+/** @param {boolean} isMain */
+export const volumeButton = (isMain) =>
+  button("Create volume", () => openVolumeForm(), { project: ALL_PROJECTS, kind: isMain && "primary", picture: "add" });
+
 /** @type {Page} */
 export function volumesPage(signal) {
   const volumes = resource(() => request("GET /v1/volumes"), signal, { on: /^state$/ });
-  const create = (/** @type {boolean} */ isMain) =>
-    button("Create volume", () => openVolumeForm(), {
-      project: ALL_PROJECTS,
-      kind: isMain && "primary",
-      picture: "add",
-    });
   const list = volumeTable(
-    () => nothingYet("volume", "No volumes yet. A volume is a disk for data, which outlives its VM.", create(false)),
+    () =>
+      nothingYet("volume", "No volumes yet. A volume is a disk for data, which outlives its VM.", volumeButton(false)),
     true,
   );
-  return () => [header("Volumes", command("volume", "list"), create(true)), card(null, loaded(volumes, list))];
+  return () => [header("Volumes", command("volume", "list"), volumeButton(true)), card(null, loaded(volumes, list))];
 }

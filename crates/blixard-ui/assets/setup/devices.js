@@ -2,40 +2,64 @@
 
 import { button, choice, command, confirmButton, field, flag, openForm } from "../actions.js";
 import { request } from "../api.js";
-import { h } from "../dom.js";
+import { element, h, patch } from "../dom.js";
+import { preset } from "../pickers/picker.js";
 import { hostName, hostWord, resource } from "../state.js";
 import { table } from "../table.js";
-import { card, header, hint, hostChoices, loaded, nodeLink, nothingYet, told, vmLink } from "../widgets.js";
+import { plainSentence, told } from "../text.js";
+import { card, header, hint, hostChoices, loaded, nodeLink, nothingYet, vmLink } from "../widgets.js";
 
 /** @typedef {Api["DeviceView"]} Device */
 
 const SELECTORS = /** @type {const} */ (["pci", "usb", "serial", "port"]);
 
-/** @param {Api["FoundDeviceView"]} found */
-function foundItem({ pci, port, ids, serial, description, obstacle }) {
-  const place = pci ? `PCI ${pci}` : `USB ${ids}, port ${port}${serial ? `, serial ${serial}` : ""}`;
-  return h("li", `${description}: ${place}`, obstacle && hint(told(obstacle)));
+/** Returns the values of the fields that select a device. @type {(found: Api["FoundDeviceView"]) => Values} */
+function selectorsOf({ pci, ids, serial, port }) {
+  if (pci) return { pci, usb: "", serial: "", port: "" };
+  // A serial number follows the device to another port.
+  return { pci: "", usb: ids, serial: serial ?? "", port: serial ? "" : (port ?? "") };
 }
 
-/** Lists the devices of a host that have no name. @param {number} node */
-async function unnamedDevices(node) {
-  const { devices } = await request("GET /v1/host-devices", { node });
-  const items = devices.filter(({ name }) => !name).map(foundItem);
-  return items.length ? h("ul.changes", items) : hint("This host has no further devices.");
+/** Lists the devices of a host that have no name. @type {(list: Element, node: number) => Promise<void>} */
+async function showFoundDevices(list, node) {
+  const none = h("option", { value: "" }, "enter it below");
+  patch(list, none);
+  list.setAttribute("data-host", String(node));
+  // A host that does not answer can still get a name for a device that the user enters.
+  const view = await request("GET /v1/host-devices", { node }).catch(() => undefined);
+  if (list.getAttribute("data-host") !== String(node)) return;
+
+  /** @param {Api["FoundDeviceView"]} found */
+  function option(found) {
+    const place = found.pci ? `PCI ${found.pci}` : `USB ${found.ids}`;
+    const obstacle = found.obstacle ? `. ${plainSentence(found.obstacle)}` : "";
+    return h("option", { value: JSON.stringify(selectorsOf(found)) }, `${found.description}, ${place}${obstacle}`);
+  }
+  patch(list, none, view?.devices.filter(({ name }) => !name).map(option));
 }
 
 function openDeviceForm() {
+  const hosts = hostChoices();
+  const list = element(h("select", { name: "found" }));
+  showFoundDevices(list, hosts[0][0]);
   openForm({
     title: "Name a device",
-    text: "Give a PCI address, or what selects a USB device. A VM can run on each host that has a device of this name.",
+    manual: "devices.md",
+    text: "A VM asks for a device by its name, and can run on each host that has a device of this name.",
     fields: [
       field("Name", "device", { required: true, placeholder: "zigbee" }),
-      choice("Host", "host", hostChoices()),
-      field("PCI address", "pci", { placeholder: "03:00.0" }),
-      field("USB ids", "usb", { placeholder: "10c4:ea60" }),
-      field("USB serial number", "serial", {}),
-      field("USB port", "port", { placeholder: "1-4.2" }),
+      choice("Host", "host", hosts),
+      h("label.wide", "Device", list),
+      field("PCI address", "pci", { placeholder: "such as 03:00.0" }),
+      field("USB ids", "usb", { placeholder: "such as 10c4:ea60" }),
+      field("USB serial number", "serial", { placeholder: "any" }),
+      field("USB port", "port", { placeholder: "any, or 1-4.2" }),
     ],
+    onInput(form, name) {
+      const values = /** @type {Values} */ (Object.fromEntries(new FormData(form)));
+      if (name === "host") showFoundDevices(list, Number(values.host));
+      if (name === "found" && values.found) preset(form, JSON.parse(values.found));
+    },
     submit: "Save",
     plan(values) {
       const { device } = values;
@@ -47,7 +71,7 @@ function openDeviceForm() {
       const flags = given.map((key) => flag(`--${key}`, values[key]));
       return {
         command: command("device", "add", device || "NAME", "--host", hostWord(node), flags),
-        check: () => (given.length ? put(true).then(() => null) : unnamedDevices(node)),
+        check: async () => given.length > 0 && put(true).then(() => null),
         run: () => put(false),
         done: `Host ${hostName(node)} has device ${device}.`,
       };
@@ -72,25 +96,28 @@ const removeButton = ({ definition: { name: device, node } }) =>
     role: "admin",
   });
 
+/** @param {boolean} isMain */
+export const deviceButton = (isMain) =>
+  button("Name a device", openDeviceForm, { role: "admin", kind: isMain && "primary", picture: "add" });
+
 /** @type {Page} */
 export function devicesPage(signal) {
   const devices = resource(() => request("GET /v1/devices"), signal, { on: /^state$/ });
-  const add = (/** @type {boolean} */ isMain) =>
-    button("Name a device", openDeviceForm, { role: "admin", kind: isMain && "primary", picture: "add" });
   const list = table({
     name: "devices",
     key: (/** @type {Device} */ { definition }) => `${definition.node}/${definition.name}`,
-    empty: () => nothingYet("host", "No devices. A VM can get a USB or PCI device that has a name.", add(false)),
+    empty: () =>
+      nothingYet("host", "No devices. A VM can get a USB or PCI device that has a name.", deviceButton(false)),
     hasFilter: true,
     order: "Name",
     columns: [
-      ["Name", (it) => it.definition.name, (it) => h("span.name", it.definition.name)],
-      ["Host", (it) => hostName(it.definition.node), (it) => nodeLink(it.definition.node)],
-      ["State", (it) => it.problem ?? "", condition],
+      ["Name", (device) => device.definition.name, (device) => h("span.name", device.definition.name)],
+      ["Host", (device) => hostName(device.definition.node), (device) => nodeLink(device.definition.node)],
+      ["State", (device) => device.problem ?? "", condition],
       ["Device", selection],
-      ["VM", (it) => it.vm, (it) => it.vm && vmLink(it.vm)],
+      ["VM", (device) => device.vm, (device) => device.vm && vmLink(device.vm)],
       ["Actions", null, removeButton],
     ],
   });
-  return () => [header("Devices", command("device", "list"), add(true)), card(null, loaded(devices, list))];
+  return () => [header("Devices", command("device", "list"), deviceButton(true)), card(null, loaded(devices, list))];
 }

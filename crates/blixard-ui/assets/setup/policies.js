@@ -1,12 +1,22 @@
 // Policies, which give HA, replicas, backups and snapshots to all VMs with certain labels.
 
-import { button, checkbox, choice, command, confirmButton, field, flag, openForm } from "../actions.js";
+import { button, command, confirmButton, field, flag, openForm } from "../actions.js";
 import { ALL_PROJECTS, needsUpgrade, request } from "../api.js";
 import { h } from "../dom.js";
-import { labels } from "../format.js";
+import { count, labels } from "../format.js";
+import { retentionText, scheduleText, splitSnapshots } from "../pickers/schedule.js";
 import { NAME, inProject, loadOwnProjects, projectChoice } from "../projects.js";
 import { projectOf, resource } from "../state.js";
 import { table } from "../table.js";
+import { fieldsOf } from "../vm/form/fields.js";
+import { loadOffers } from "../vm/form/lists.js";
+import {
+  followProtection,
+  presetCards,
+  presetObstacle,
+  protectionNotes,
+  protectionWarnings,
+} from "../vm/form/protection.js";
 import { card, header, hint, loaded, nothingYet, tags } from "../widgets.js";
 
 /** @typedef {Api["Policy"]} Policy */
@@ -42,7 +52,7 @@ function commandOf(before, after) {
 /** @type {(name: string, selection: Policy["labels"], values: Values) => Policy} */
 function policyOf(name, selection, values) {
   const text = (/** @type {string} */ key) => values[key].trim() || undefined;
-  const backup = { target: values.backup, every: text("every"), keep: text("keep"), verify: text("verify") };
+  const backup = { target: values.backup, every: text("every"), keep: text("keep"), verify: text("verify-every") };
   return {
     name,
     labels: selection,
@@ -54,31 +64,36 @@ function policyOf(name, selection, values) {
   };
 }
 
+/** Returns the values of the fields, which a policy shares with a VM. @type {(policy?: Policy) => Values} */
+const fieldValues = (policy) => ({
+  ha: policy?.ha ? "on" : "",
+  replicas: String(policy?.replicas || ""),
+  rpo: policy?.rpo ?? "",
+  backup: policy?.backup?.target ?? "",
+  every: policy?.backup?.every ?? "",
+  keep: policy?.backup?.keep ?? "",
+  "verify-every": policy?.backup?.verify ?? "",
+  snapshots: policy?.snapshots ?? "",
+});
+
 /** @type {(before?: Policy, revision?: string) => Promise<void>} */
 async function openPolicyForm(before, revision) {
-  const [targets, projects] = await Promise.all([request("GET /v1/targets"), loadOwnProjects()]);
+  const [offers, projects] = await Promise.all([loadOffers(), loadOwnProjects()]);
   const shownLabels = labels(before?.labels ?? {}).join(", ");
+  const initial = fieldValues(before);
   openForm({
     title: before ? `Change ${before.name}` : "Add a policy",
+    manual: "policies.md",
+    isLarge: true,
     text: "It applies to each VM of its project with all these labels, also to future ones. A VM's own setting wins.",
     fields: [
-      !before && [field("Name", "name", NAME), projectChoice(projects)],
-      field("Labels", "labels", { value: shownLabels, placeholder: "all VMs, or env=prod, tier=db" }),
-      checkbox("HA: restart them elsewhere if their host is lost", "ha", before?.ha),
-      field("Replicas on other hosts", "replicas", {
-        type: "number",
-        min: 0,
-        value: before?.replicas,
-        placeholder: "0",
-      }),
-      field("RPO: their highest age", "rpo", { value: before?.rpo, placeholder: "30s" }),
-      choice("Scheduled backups to", "backup", [["", "none"], ...targets.map((it) => it.name)], before?.backup?.target),
-      field("Schedule", "every", { value: before?.backup?.every, placeholder: "daily, 6h, sun@02:30 Europe/Berlin" }),
-      field("Keep", "keep", { value: before?.backup?.keep, placeholder: "7d,4w,6mo" }),
-      field("Verify them", "verify", { value: before?.backup?.verify, placeholder: "never" }),
-      field("Scheduled snapshots", "snapshots", { value: before?.snapshots, placeholder: "none, or hourly:24" }),
+      !before && [field("Name", "name", { required: true, ...NAME }), projectChoice(projects)],
+      field("Labels", "labels", { value: shownLabels, placeholder: "all VMs, or env=prod, tier=db", class: "double" }),
+      presetCards(initial),
+      fieldsOf("Protection", initial, offers),
     ],
     submit: before ? "Save" : "Add",
+    onInput: (form, name) => followProtection(form, name, offers),
     plan(values) {
       const policy = before?.name ?? inProject(values.name, values.project);
       // The value of a label may have a comma.
@@ -88,8 +103,17 @@ async function openPolicyForm(before, revision) {
         request("PUT /v1/policies/{policy}", { policy }, { definition, only_new: !before, revision, dry_run });
       return {
         command: commandOf(before, definition),
-        check: () => put(true).then(({ vms }) => hint(`VMs that have these labels: ${vms}`)),
-        run: () => put(false),
+        notes: protectionNotes(values, protectionWarnings(values, offers, [""])),
+        async check() {
+          // The node would refuse a policy without any setting, which the user is about to choose.
+          if (!settingsOf(definition)) return null;
+          return hint(`VMs that have these labels: ${(await put(true)).vms}`);
+        },
+        async run() {
+          const obstacle = presetObstacle(values);
+          if (obstacle) throw new Error(obstacle);
+          await put(false);
+        },
         done: `Policy ${policy} is ${before ? "changed" : "added"}.`,
       };
     },
@@ -98,12 +122,13 @@ async function openPolicyForm(before, revision) {
 
 /** @param {Policy} policy */
 function settingsOf({ ha, replicas, rpo, backup, snapshots }) {
+  const [schedule, retention] = splitSnapshots(snapshots ?? "");
   const settings = [
     ha && "HA",
-    replicas && `replicas ${replicas}`,
+    replicas && count(replicas, "replica"),
     rpo && `RPO ${rpo}`,
-    backup && `backups to ${backup.target} (${backup.every ?? "daily"})`,
-    snapshots && `snapshots ${snapshots}`,
+    backup && `backups to ${backup.target} ${scheduleText(backup.every ?? "daily")}`,
+    snapshots && `snapshots ${scheduleText(schedule)} (keeps ${retentionText(retention)})`,
   ];
   return settings.filter(Boolean).join(", ");
 }
@@ -124,27 +149,28 @@ function buttons({ definition, revision }) {
   ];
 }
 
+export const policyButton = () =>
+  button("Add policy", () => openPolicyForm(), { kind: "primary", picture: "add", project: ALL_PROJECTS });
+
 /** @type {Page} */
 export function policiesPage(signal) {
   const load = () => request("GET /v1/policies").catch((error) => (needsUpgrade(error) ? [] : Promise.reject(error)));
   const policies = resource(load, signal, { on: /^state$/ });
   const list = table({
     name: "policies",
-    key: (/** @type {Api["PolicyView"]} */ it) => it.definition.name,
+    key: (/** @type {Api["PolicyView"]} */ view) => view.definition.name,
     empty: () => nothingYet("shield", "No policies yet. A policy protects all VMs with a label, so none is forgotten."),
     columns: [
-      ["Name", (it) => it.definition.name, (it) => h("span.name", it.definition.name)],
+      ["Name", (view) => view.definition.name, (view) => h("span.name", view.definition.name)],
       [
         "Selects",
-        (it) => labels(it.definition.labels).join(),
+        (view) => labels(view.definition.labels).join(),
         ({ definition }) => (labels(definition.labels).length > 0 ? tags(labels(definition.labels)) : "all VMs"),
       ],
-      ["VMs", (it) => it.vms],
-      ["Gives", (it) => settingsOf(it.definition)],
+      ["VMs", (view) => view.vms],
+      ["Gives", (view) => settingsOf(view.definition)],
       ["Actions", null, buttons],
     ],
   });
-  const add = () =>
-    button("Add policy", () => openPolicyForm(), { kind: "primary", picture: "add", project: ALL_PROJECTS });
-  return () => [header("Policies", command("policy", "list"), add()), card(null, loaded(policies, list))];
+  return () => [header("Policies", command("policy", "list"), policyButton()), card(null, loaded(policies, list))];
 }

@@ -6,13 +6,15 @@ import { h } from "../dom.js";
 import { mebibytes } from "../format.js";
 import { hostName, hostWord, resource } from "../state.js";
 import { table } from "../table.js";
-import { card, header, hint, hostChoices, loaded, meter, nodeLink, told } from "../widgets.js";
+import { told } from "../text.js";
+import { card, header, hint, hostChoices, loaded, meter, nodeLink } from "../widgets.js";
 
 /** @typedef {Api["PoolView"]} Pool */
 
 function openPoolForm() {
   openForm({
     title: "Add a pool",
+    manual: "pools.md",
     text: "Its file system must be mounted. Pools of one name on several hosts take each other's replicas.",
     fields: [
       field("Name", "pool", { required: true, placeholder: "fast" }),
@@ -29,6 +31,7 @@ function openPoolForm() {
         check: () => put(true).then(() => null),
         run: () => put(false),
         done: `Host ${hostName(node)} has pool ${pool}.`,
+        warning: ({ warning }) => warning && [`Host ${hostName(node)} has pool ${pool}. `, told(warning)],
       };
     },
   });
@@ -67,25 +70,26 @@ const condition = ({ problem }) =>
 const buttons = (pool) =>
   pool.path && button("Remove", () => openRemoveForm(pool), { subject: subjectOf(pool), role: "admin", kind: "risky" });
 
+export const poolButton = () => button("Add pool", openPoolForm, { role: "admin", kind: "primary", picture: "add" });
+
 /** @type {Page} */
 export function poolsPage(signal) {
   const pools = resource(() => request("GET /v1/pools"), signal, { on: /^state$/ });
   const list = table({
     name: "pools",
-    key: (/** @type {Pool} */ it) => `${it.node}/${it.name}`,
+    key: (/** @type {Pool} */ pool) => `${pool.node}/${pool.name}`,
     empty: () => "No host keeps disks.",
     hasFilter: true,
     order: "Name",
     columns: [
-      ["Name", (it) => it.name, (it) => h("span.name", it.name)],
-      ["Host", (it) => hostName(it.node), (it) => nodeLink(it.node)],
-      ["State", (it) => it.problem ?? "", condition],
-      ["Reserved", (it) => it.reserved_mib, reservation],
-      ["Free", (it) => it.free_mib, (it) => it.free_mib != null && mebibytes(it.free_mib)],
-      ["Folder", (it) => it.path ?? "data directory"],
+      ["Name", (pool) => pool.name, (pool) => h("span.name", pool.name)],
+      ["Host", (pool) => hostName(pool.node), (pool) => nodeLink(pool.node)],
+      ["State", (pool) => pool.problem ?? "", condition],
+      ["Reserved", (pool) => pool.reserved_mib, reservation],
+      ["Free", (pool) => pool.free_mib, (pool) => pool.free_mib != null && mebibytes(pool.free_mib)],
+      ["Folder", (pool) => pool.path ?? "data directory"],
       ["Actions", null, buttons],
     ],
   });
-  const add = () => button("Add pool", openPoolForm, { role: "admin", kind: "primary", picture: "add" });
-  return () => [header("Pools", command("pool", "list"), add()), card(null, loaded(pools, list))];
+  return () => [header("Pools", command("pool", "list"), poolButton()), card(null, loaded(pools, list))];
 }

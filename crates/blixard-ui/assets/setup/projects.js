@@ -3,11 +3,13 @@
 import { button, checkbox, choice, command, confirmButton, field, flag, openForm } from "../actions.js";
 import { request } from "../api.js";
 import { h } from "../dom.js";
-import { mebibytes, withUnit } from "../format.js";
+import { mebibytes } from "../format.js";
+import { createButton } from "../pages/vms.js";
+import { SIZE, inMib, quantityField } from "../pickers/quantity.js";
+import { DEFAULT_POOL, loadPools } from "../pickers/resources.js";
 import { DEFAULT_PROJECT, isConfined, loadProjects, may, resource } from "../state.js";
 import { table } from "../table.js";
 import { card, header, hint, loaded, meter } from "../widgets.js";
-import { createButton } from "../pages/vms.js";
 
 /** @typedef {Api["Project"]} Project */
 /** @typedef {Api["ProjectView"]} View */
@@ -18,13 +20,11 @@ const LISTS = /** @type {const} */ ([
   ["lans", "--lan"],
   ["targets", "--target"],
   ["devices", "--device"],
+  ["pools", "--pool"],
   ["ports", "--ports"],
 ]);
 /** @type {Record<string, string>} */
 const OUTBOUND = { none: "nothing outside", internet: "the internet", all: "the internet and the hosts' networks" };
-
-/** Converts a size as the node writes it, such as `64G`. @param {string} size */
-const inMib = (size) => parseFloat(size) * 1024 ** "MGT".indexOf(size.slice(-1));
 
 /** Returns the command that turns a project into another. @type {(before: Project | undefined, after: Project) => string} */
 function commandOf(before, after) {
@@ -41,35 +41,42 @@ function commandOf(before, after) {
 
 /** @param {Project} [before] */
 async function openProjectForm(before) {
-  const [lans, targets, devices] = await Promise.all([
+  const [lans, targets, devices, pools] = await Promise.all([
     request("GET /v1/lans"),
     request("GET /v1/targets"),
     request("GET /v1/devices"),
+    loadPools(),
   ]);
   // A project keeps what it names, even if that has been deleted since.
-  /** @type {(key: "lans" | "targets" | "devices", noun: string, all: { name: string }[]) => Content} */
-  const switches = (key, noun, all) =>
+  /** @type {(key: "lans" | "targets" | "devices" | "pools", verb: string, all: { name: string }[]) => Content} */
+  const switches = (key, verb, all) =>
     [...new Set([...all.map(({ name }) => name), ...(before?.[key] ?? [])])].map((name) =>
-      checkbox(`May use ${noun} ${name}`, `${key}/${name}`, before?.[key]?.includes(name)),
+      checkbox(`${verb} ${name}`, `${key}/${name}`, before?.[key]?.includes(name)),
     );
   const number = { type: "number", min: 0, placeholder: "no limit" };
   openForm({
     title: before ? `Change ${before.name}` : "Create a project",
+    manual: "teams.md",
     text: "Stopped VMs count too, and a disk counts once more for each replica.",
     fields: [
       !before && field("Name", "name", { required: true, maxlength: 32, pattern: "[a-z0-9\\-]+" }),
       field("VMs", "vms", { ...number, value: before?.vms }),
       field("CPUs", "vcpus", { ...number, value: before?.vcpus }),
-      field("Memory", "memory", { value: before?.memory, placeholder: "no limit, or 64G" }),
-      field("Disks and volumes", "disk", { value: before?.disk, placeholder: "no limit, or 1T" }),
+      quantityField("Memory", "memory", SIZE, { value: before?.memory, placeholder: "no limit" }),
+      quantityField("Disks and volumes", "disk", SIZE, { value: before?.disk, placeholder: "no limit" }),
+      switches(
+        "pools",
+        "Reserve pool",
+        pools.filter(({ name }) => name !== DEFAULT_POOL),
+      ),
       before?.name !== DEFAULT_PROJECT && [
         field("May publish at ports", "ports", { value: before?.ports?.join(" "), placeholder: "none, or 8000-8099" }),
         choice("Guests may reach", "outbound", Object.entries(OUTBOUND), before?.outbound ?? "internet"),
-        switches("lans", "LAN", lans),
-        switches("targets", "target", targets),
+        switches("lans", "May use LAN", lans),
+        switches("targets", "May use target", targets),
         switches(
           "devices",
-          "device",
+          "May use device",
           devices.map(({ definition }) => definition),
         ),
       ],
@@ -84,11 +91,12 @@ async function openProjectForm(before) {
         name: project,
         vms: values.vms ? Number(values.vms) : undefined,
         vcpus: values.vcpus ? Number(values.vcpus) : undefined,
-        memory: withUnit(values.memory) || undefined,
-        disk: withUnit(values.disk) || undefined,
+        memory: values.memory || undefined,
+        disk: values.disk || undefined,
         lans: checked("lans"),
         targets: checked("targets"),
         devices: checked("devices"),
+        pools: checked("pools"),
         ports: values.ports?.split(/[\s,]+/).filter(Boolean),
         outbound: values.outbound ?? before?.outbound,
       };
@@ -139,12 +147,14 @@ const quotaColumn = (title, limit, use, format) => [
 ];
 
 /** @param {View} view */
-function allowed({ definition: { name, lans = [], targets = [], devices = [], ports = [], outbound = "internet" } }) {
+function allowed({ definition }) {
+  const { name, lans = [], targets = [], devices = [], pools = [], ports = [], outbound = "internet" } = definition;
   if (name === DEFAULT_PROJECT) return "everything";
   const others = [
     ...lans.map((lan) => `LAN ${lan}`),
     ...targets.map((target) => `target ${target}`),
     ...devices.map((device) => `device ${device}`),
+    ...pools.map((pool) => `pool ${pool}`),
     ...ports.map((range) => `ports ${range}`),
   ];
   return [OUTBOUND[outbound], ...others].join(", ");
@@ -155,11 +165,11 @@ export function projectsPage(signal) {
   const projects = resource(loadProjects, signal, { on: /^state$/ });
   const list = table({
     name: "projects",
-    key: (/** @type {View} */ it) => it.definition.name,
+    key: (/** @type {View} */ project) => project.definition.name,
     empty: () => "Projects need an upgraded cluster.",
     hasFilter: true,
     columns: [
-      ["Name", (it) => it.definition.name, (it) => h("span.name", it.definition.name)],
+      ["Name", (project) => project.definition.name, (project) => h("span.name", project.definition.name)],
       quotaColumn("VMs", "vms", "vms", String),
       quotaColumn("CPUs", "vcpus", "vcpus", String),
       quotaColumn("Memory", "memory", "memory_mib", mebibytes),

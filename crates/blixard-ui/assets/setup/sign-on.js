@@ -4,6 +4,7 @@ import { button, choice, command, confirmButton, field, flag, openForm, textFiel
 import { needsUpgrade, request } from "../api.js";
 import { h } from "../dom.js";
 import { duration, labels, roleText } from "../format.js";
+import { LIFETIME, quantityField } from "../pickers/quantity.js";
 import { DEFAULT_PROJECT, loadProjects, resource } from "../state.js";
 import { table } from "../table.js";
 import { facts, loaded, tags, toolCard } from "../widgets.js";
@@ -17,14 +18,14 @@ export const seconds = (text) => (text ? parseInt(text, 10) * UNITS[text.slice(-
 
 /** @type {(placeholder: string, ttlS?: number | null) => Content} */
 export function ttlField(placeholder, ttlS) {
-  const unit = ttlS && Object.keys(UNITS).find((it) => ttlS % UNITS[it] === 0);
+  const unit = ttlS && Object.keys(UNITS).find((suffix) => ttlS % UNITS[suffix] === 0);
   const value = unit ? `${ttlS / UNITS[unit]}${unit}` : null;
-  return field("Ends after", "ttl", { value, placeholder, pattern: "[1-9]\\d*[smhd]", title: "Such as 8h or 90d" });
+  return quantityField("Ends after", "ttl", LIFETIME, { value, placeholder });
 }
 
 /** Loads the fields for a role and, if there are projects, for its project. @type {(role?: string, project?: string | null) => Promise<Content>} */
 export async function loadRoleFields(role, project) {
-  const names = (await loadProjects()).map((it) => it.definition.name);
+  const names = (await loadProjects()).map((view) => view.definition.name);
   return [
     choice("Role", "role", ROLES, role),
     names.some((name) => name !== DEFAULT_PROJECT) &&
@@ -37,13 +38,13 @@ function openProviderForm({ provider, has_secret: hasSecret }) {
   const secretHint = hasSecret ? "enter it again, or it is removed" : "none, for a public client";
   openForm({
     title: "Set the identity provider",
-    text: "Its client needs the device flow, and the redirect URI /login/callback of each node's dashboard.",
+    text: "Its client needs the device flow, and the redirect URI /login/callback of each host's dashboard.",
     fields: [
       field("Issuer", "issuer", { required: true, value: provider?.issuer, placeholder: "https://id.example.org" }),
       field("Client id", "client", { required: true, value: provider?.client_id }),
       field("Client secret", "secret", { type: "password", autocomplete: "new-password", placeholder: secretHint }),
       field("Scopes", "scopes", { value: provider?.scopes?.join(" "), placeholder: "profile email groups" }),
-      ttlField("12h", provider?.ttl_s),
+      ttlField("12", provider?.ttl_s),
       textField("Trust only these certificates (PEM, optional)", "certificates", provider?.certificates ?? "", 2),
     ],
     submit: "Save",
@@ -79,7 +80,7 @@ async function openRuleForm() {
     fields: [
       textField("Claims, one per line, such as groups=shop", "claims", "", 2),
       await loadRoleFields(),
-      ttlField("as set for the provider"),
+      ttlField("as for logins"),
       field("For CI jobs of this issuer", "issuer", { placeholder: "no, for users" }),
     ],
     submit: "Add",
@@ -129,7 +130,7 @@ export function signOnCard(signal) {
   const signOn = resource(load, signal, { on: /^state$/ });
   const rules = table({
     name: "rules",
-    key: (/** @type {Api["RuleView"]} */ it) => it.id,
+    key: (/** @type {Api["RuleView"]} */ view) => view.id,
     empty: () => "No rules. Without a matching rule, a login gets no role.",
     columns: [
       ["Claims", ({ rule }) => labels(rule.claims).join(), ({ rule }) => tags(labels(rule.claims))],

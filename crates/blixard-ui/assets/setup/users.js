@@ -78,8 +78,13 @@ const buttons = (client) => [
 /** Describes the roles of a client. Nodes before release 0.4.0 send only one. @param {Client} client */
 const roles = ({ role, grants }) =>
   grants?.length
-    ? grants.map((it) => h("div", roleText(it), it.expires_at && h("span.hint", " until ", moment(it.expires_at))))
+    ? grants.map((grant) =>
+        h("div", roleText(grant), grant.expires_at && h("span.hint", " until ", moment(grant.expires_at))),
+      )
     : role;
+
+export const userButton = () =>
+  button("Add user", () => openGrantForm(), { role: "admin", kind: "primary", picture: "add" });
 
 /** @type {Page} */
 export function usersPage(signal) {
@@ -103,12 +108,7 @@ export function usersPage(signal) {
     ],
   });
   return () => [
-    header(
-      "Users",
-      command("client", "list"),
-      may("admin") && !hasProjects() && projectButton(false),
-      button("Add user", () => openGrantForm(), { role: "admin", kind: "primary", picture: "add" }),
-    ),
+    header("Users", command("client", "list"), may("admin") && !hasProjects() && projectButton(false), userButton()),
     card(null, loaded(clients, list)),
     may("admin") && signOn(),
   ];

@@ -1,4 +1,4 @@
-// Buttons that start, stop, move, copy and delete VMs.
+// Buttons that start, stop, migrate, copy and delete VMs.
 
 import {
   actionButton,
@@ -15,13 +15,13 @@ import {
 } from "../actions.js";
 import { failureOf, needsUpgrade, request } from "../api.js";
 import { h } from "../dom.js";
-import { count, mebibytes, sentence, sum, time } from "../format.js";
+import { count, mebibytes, sum, time } from "../format.js";
 import { announce } from "../operations.js";
 import { NAME, inProject } from "../projects.js";
-import { hostWord, hostName, may, projectOf } from "../state.js";
-import { ago, hostChoices, meter } from "../widgets.js";
-import { openRecovery } from "./copies.js";
-import { openEditForm } from "./form.js";
+import { hostName, hostWord, may, projectOf } from "../state.js";
+import { messageOf, told } from "../text.js";
+import { ago, hostChoices, meter, trashLink } from "../widgets.js";
+import { openEditForm, openRecovery } from "./form.js";
 import { hasReplica, isOff } from "./state.js";
 
 /** Requests of one action on many VMs that wait at the same time. A browser has six connections. */
@@ -72,30 +72,31 @@ export const powerButton = (vm) =>
         true,
       ));
 
-/** Describes what a move would do. @param {Api["MovePlan"]} plan */
-function moveText({ to, mode, disk_mib, expected_pause_ms: pauseMs, notes }) {
+/** Describes what a migration would do. @param {Api["MovePlan"]} plan */
+function migrationText({ to, mode, disk_mib, expected_pause_ms: pauseMs, notes }) {
   const how = {
     live: `The guest continues on ${hostName(to)}`,
     cold: `The guest is shut down, and boots on ${hostName(to)}`,
   };
-  const start = mode === "live" || mode === "cold" ? how[mode] : `The VM moves to ${hostName(to)}`;
+  const start = mode === "live" || mode === "cold" ? how[mode] : `The VM migrates to ${hostName(to)}`;
   const pause = pauseMs == null ? "" : ` after a pause of about ${pauseMs} ms`;
   return h(
     "p.banner.good",
     `${start}${pause}. Its disks have ${mebibytes(disk_mib)}.`,
-    notes.map((note) => ` ${sentence(note)}.`),
+    notes.map((note) => [" ", told(note), "."]),
   );
 }
 
 /** @param {Vm} vm */
-function openMoveForm({ name, node }) {
+function openMigrationForm({ name, node }) {
   openForm({
-    title: `Move ${name}`,
+    title: `Migrate ${name}`,
+    manual: "moves.md",
     fields: [
       choice("To", "to", [["", "the best host"], ...hostChoices(({ id }) => id !== node)]),
-      checkbox("Shut the guest down for the move", "cold"),
+      checkbox("Shut the guest down for the migration", "cold"),
     ],
-    submit: "Move",
+    submit: "Migrate",
     plan({ to, cold }) {
       const body = { to: to ? Number(to) : null, is_cold: Boolean(cold) };
       const line = command("vm", "migrate", name, flag("--to", hostWord(to)), cold && "--cold");
@@ -104,8 +105,8 @@ function openMoveForm({ name, node }) {
         announce(plan.id ?? "", `VM ${name} is on ${hostName(plan.to)}.`, line);
       }
       const check = async () =>
-        moveText(await request("POST /v1/vms/{name}/move", { name }, { ...body, dry_run: true }));
-      return { command: line, run, check, done: `VM ${name} moves. The tasks show the progress.` };
+        migrationText(await request("POST /v1/vms/{name}/move", { name }, { ...body, dry_run: true }));
+      return { command: line, run, check, done: `VM ${name} migrates. The page Operations shows the progress.` };
     },
   });
 }
@@ -149,7 +150,7 @@ export function openCloneForm(name, snapshot) {
         const job = await request("POST /v1/vms/{name}/clone", { name }, { name: clone, snapshot });
         announce(job.job, `VM ${clone} is ready.`, line);
       }
-      return { command: line, run, done: `VM ${clone} is being copied. The tasks show the progress.` };
+      return { command: line, run, done: `VM ${clone} is being copied. The page Operations shows the progress.` };
     },
   });
 }
@@ -177,18 +178,19 @@ function openRenameForm(name) {
 export function vmButtons(vm) {
   const [{ name }, runs] = [vm, vm.phase === "running" && !isOff(vm)];
   if (vm.desired.deleting) return [];
+  const own = { subject: name, project: projectOf(name) };
   const loss = `This deletes the VM, its snapshots and its disk of ${mebibytes(vm.disk_mib)}, created ${time(vm.created_at)}.`;
   const remove = {
     ...action(vm, "delete", "is being deleted"),
     run: () => VERBS.delete(name).then(() => (location.hash = "#/vms")),
+    done: [`VM ${name} is being deleted.`, vm.disk_mib > 0 && [" You can restore it from the ", trashLink(), "."]],
     undo: vm.disk_mib > 0 ? restoreFromTrash(vm.id, name) : undefined,
   };
   return [
     powerButton(vm),
-    Boolean(vm.options?.recovery) &&
-      button("Bring back", () => openRecovery(`Bring back ${name}`, [name]), { subject: name }),
-    button("Edit", () => openEditForm(name), { subject: name, picture: "edit" }),
-    button("Move", () => openMoveForm(vm), { subject: name, picture: "transfer" }),
+    Boolean(vm.options?.recovery) && button("Bring back", () => openRecovery(`Bring back ${name}`, [name]), own),
+    button("Edit", () => openEditForm(name), { ...own, picture: "edit" }),
+    button("Migrate", () => openMigrationForm(vm), { ...own, picture: "transfer" }),
     menu(
       name,
       runs &&
@@ -207,14 +209,15 @@ export function vmButtons(vm) {
           action(vm, "suspend", "is being suspended"),
           true,
         ),
-      button("Clone", () => openCloneForm(name), { subject: name }),
-      button("Rename", () => openRenameForm(name), { subject: name }),
+      button("Clone", () => openCloneForm(name), own),
+      button("Rename", () => openRenameForm(name), own),
       hasReplica(vm) && failoverButton(vm),
       (vm.phase === "running" || vm.options?.is_suspended) &&
         confirmButton("Force off", name, "The guest loses data that it has not written.", {
           command: command("vm", "stop", name, "--force"),
           run: () => request("POST /v1/vms/{name}/stop", { name }, { timeout_ms: 0 }),
           done: `VM ${name} is forced off.`,
+          project: own.project,
         }),
       confirmButton("Delete", name, `${loss} The trash keeps its disk for a limited time.`, remove),
     ),
@@ -243,7 +246,7 @@ export function bulkButtons(vms) {
   const listed = names.slice(0, NAMES_SHOWN_MAX).join(", ") + (names.length > NAMES_SHOWN_MAX ? " and others" : "");
   // The user needs the role in all their projects.
   const projects = [...new Set(names.map(projectOf))];
-  const project = projects.find((it) => !may("operator", it)) ?? projects[0];
+  const project = projects.find((name) => !may("operator", name)) ?? projects[0];
 
   /** @type {(label: string, text: string, verb: Verb, words: string[], isHarmless: boolean) => Content} */
   function bulk(label, text, verb, words, isHarmless) {
@@ -252,15 +255,15 @@ export function bulkButtons(vms) {
     async function run(say) {
       /** @type {string[]} */
       const failures = [];
-      let done = 0;
+      let answered = 0;
       /** @type {(name: string, fault?: { message: string } | null) => void} */
       function note(name, fault) {
-        if (fault) failures.push(`${name}: ${fault.message}`);
-        say(meter(label, ++done, names.length, `${done} of ${names.length}`));
+        if (fault) failures.push(`${name}: ${messageOf(fault)}`);
+        say(meter(label, ++answered, names.length, `${answered} of ${names.length}`));
       }
       if (step) await sendInBatches(step, names, note);
 
-      const waiting = names.slice(done).values();
+      const waiting = names.slice(answered).values();
       async function work() {
         for (const name of waiting) note(name, await verb(name).then(() => null, failureOf));
       }
@@ -269,13 +272,11 @@ export function bulkButtons(vms) {
         throw new Error(`${failures.length} of ${subject} failed. ${failures.slice(0, 3).join("; ")}`);
     }
     const line = step ? command(words, names) : `for vm in ${names.join(" ")}; do ${command(words)} "$vm"; done`;
-    return confirmButton(
-      label,
-      subject,
-      `${listed}. ${text}`,
-      { command: line, run, project, done: `${label}: the cluster has accepted it for ${subject}.` },
-      isHarmless,
-    );
+    const done =
+      verb === VERBS.delete
+        ? [`The cluster deletes ${subject}. You can restore them from the `, trashLink(), "."]
+        : `${label}: the cluster has accepted it for ${subject}.`;
+    return confirmButton(label, subject, `${listed}. ${text}`, { command: line, run, project, done }, isHarmless);
   }
   const disks = mebibytes(sum(vms, (/** @type {Vm} */ vm) => vm.disk_mib));
   return [

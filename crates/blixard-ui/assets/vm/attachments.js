@@ -6,6 +6,7 @@ import { h } from "../dom.js";
 import { bytes } from "../format.js";
 import { projectOf, resource, vms } from "../state.js";
 import { table } from "../table.js";
+import { told } from "../text.js";
 import { badge, card, hint, loaded, moment } from "../widgets.js";
 
 const STATUS_EVERY_MS = 2000;
@@ -57,15 +58,23 @@ export function attachmentsCard(signal, name) {
   let attachments;
   const list = table({
     name: "attachments",
-    key: (/** @type {Api["AttachmentView"]} */ it) => it.id,
+    key: (/** @type {Api["AttachmentView"]} */ attachment) => attachment.id,
     empty: () => "Asking its host…",
     columns: [
-      ["Of", (it) => it.vm, (it) => [it.vm, hint(it.snapshot ?? it.target)]],
-      ["Made", (it) => it.created_at, (it) => moment(it.created_at)],
-      ["State", (it) => it.state, (it) => [badge(it.state), it.failure && hint(it.failure)]],
-      ["In a Linux guest", null, (it) => it.disks.map((disk) => h("div", h("code", disk.path)))],
-      ["Fetched", (it) => it.fetched_bytes, (it) => bytes(it.fetched_bytes)],
-      ["Actions", null, (it) => detachButton(name, it)],
+      [
+        "Of",
+        (attachment) => attachment.vm,
+        (attachment) => [attachment.vm, hint(attachment.snapshot ?? attachment.target)],
+      ],
+      ["Made", (attachment) => attachment.created_at, (attachment) => moment(attachment.created_at)],
+      [
+        "State",
+        (attachment) => attachment.state,
+        (attachment) => [badge(attachment.state), attachment.failure && hint(told(attachment.failure))],
+      ],
+      ["In a Linux guest", null, (attachment) => attachment.disks.map((disk) => h("div", h("code", disk.path)))],
+      ["Fetched", (attachment) => attachment.fetched_bytes, (attachment) => bytes(attachment.fetched_bytes)],
+      ["Actions", null, (attachment) => detachButton(name, attachment)],
     ],
   });
   return () => {

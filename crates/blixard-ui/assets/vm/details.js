@@ -4,8 +4,9 @@ import { button, choice, command, field, openForm } from "../actions.js";
 import { request, url } from "../api.js";
 import { historyCard } from "../chart.js";
 import { h } from "../dom.js";
-import { MIB, bytes, count, labels, mebibytes, quote, sentence } from "../format.js";
+import { MIB, bytes, count, labels, mebibytes, quote } from "../format.js";
 import { hasMajority, projectOf, resource, state, usageOfVms } from "../state.js";
+import { clause, told } from "../text.js";
 import {
   ago,
   badge,
@@ -20,10 +21,10 @@ import {
   nodeLink,
   progress,
   tags,
-  told,
   toolCard,
 } from "../widgets.js";
 import { openEditForm, openUpdateForm } from "./form.js";
+import { followLastWrites, lastWritesOffer } from "./last-writes.js";
 import { portLinks } from "./ports.js";
 import { isOff, lastReport, recovery, vmAddresses, vmState } from "./state.js";
 
@@ -44,7 +45,8 @@ function status(vm) {
     Since: moment(vm.unknown_since ?? vm.since),
     Host: nodeLink(vm.node),
     "Image transfer": transfer && progress("fetching", transfer.bytes_done, transfer.bytes_total),
-    "In progress": Boolean(vm.options?.jobs?.length) && h("a", { href: "#/tasks" }, vm.options?.jobs?.join(", ")),
+    "In progress":
+      Boolean(vm.options?.jobs?.length) && h("a", { href: "#/operations" }, clause(vm.options?.jobs?.join(", ") ?? "")),
     Addresses: joined(vmAddresses(vm)),
     "Published ports": (vm.options?.network?.publish ?? vm.publish).length > 0 && portLinks(vm),
     "cloud-init": cloudInit && [
@@ -55,7 +57,7 @@ function status(vm) {
     Description: vm.options?.description,
     Labels: tags(labels(vm.options?.labels ?? {})),
     Restarts: vm.restarts || null,
-    "Last exit": vm.live?.last_exit,
+    "Last exit": vm.live?.last_exit && clause(vm.live.last_exit),
   });
 }
 
@@ -65,8 +67,8 @@ function size(vm, used) {
   const later = (/** @type {string} */ text) => h("span.badge.warn", `${text} from the next start`);
   const [cpu, memory] = [used?.cpu_permille, used?.memory_bytes];
   return facts({
-    Processors: [
-      load(cpu, 0, 1000, [count(now.vcpus, "processor"), cpu != null && `, ${Math.round(cpu / 10)} % busy`]),
+    CPUs: [
+      load(cpu, 0, 1000, [count(now.vcpus, "CPU"), cpu != null && `, ${Math.round(cpu / 10)} % busy`]),
       now.vcpus !== vm.vcpus && later(`${vm.vcpus}`),
     ],
     Memory: [
@@ -84,9 +86,10 @@ function size(vm, used) {
 function ifHostIsLost(vm) {
   const { protection: automatic, last_backup: backup, backup_failure: failure } = vm.options ?? {};
   const { backup_obstacle: obstacle, retention_failure: retention, last_verification: verification } = vm.options ?? {};
+  const gap = automatic?.gap;
   const outcome = {
     HA: "HA restarts it on another host.",
-    "HA at risk": told(`HA is at risk: ${automatic?.gap?.reason}; ${automatic?.gap?.advice}.`),
+    "HA at risk": gap && ["HA is at risk: ", clause(gap.reason), ". ", told(gap.advice), "."],
     replica: "You can continue it from a replica.",
     backup: "You can restore it from a backup.",
     "no copy": "Its data is lost with the host: it has no replica and no backup.",
@@ -99,11 +102,12 @@ function ifHostIsLost(vm) {
         policy ? h("a", { href: "#/policies" }, `policy ${policy}`) : "a former policy",
       ),
     ),
-    vm.options?.snapshot_obstacle && h("p.banner.bad", `Its snapshots fail: ${vm.options.snapshot_obstacle}`),
-    failure && h("p.banner.bad", `A backup has failed: ${failure.reason}`),
-    obstacle && h("p.banner.bad", `Its schedule makes no backups: ${obstacle}`),
-    retention && h("p.banner.warn", `Its retention frees no space: ${retention.reason}`),
-    verification?.failure && h("p.banner.bad", `The verification of its backups has failed: ${verification.failure}`),
+    vm.options?.snapshot_obstacle && h("p.banner.bad", "Its snapshots fail: ", clause(vm.options.snapshot_obstacle)),
+    failure && h("p.banner.bad", "A backup has failed: ", clause(failure.reason)),
+    obstacle && h("p.banner.bad", "Its schedule makes no backups: ", clause(obstacle)),
+    retention && h("p.banner.warn", "Its retention frees no space: ", clause(retention.reason)),
+    verification?.failure &&
+      h("p.banner.bad", "The verification of its backups has failed: ", clause(verification.failure)),
   ];
 }
 
@@ -133,7 +137,7 @@ function containerCard(vm, { definition, env_hash }) {
       Command: words && line(words),
       // Their values may be passwords.
       Variables: env ? tags(Object.keys(env)) : env_hash && "hidden from viewers",
-      Folder: workdir,
+      "Working directory": workdir,
       User: user,
       Volumes: folders.length > 0 && folders,
     }),
@@ -152,9 +156,11 @@ export function detailsTab(signal, name) {
   );
   const container = resource(() => loadContainer(name), signal, { on: /^state$/ });
   const usage = usageOfVms(signal);
+  const lastWrites = followLastWrites(signal, () => [name]);
   const verdicts = (/** @type {Api["ExplainView"]} */ { verdicts }) =>
-    h("ul.events", ...verdicts.map(({ node, text }) => h("li", nodeLink(node), h("span", sentence(text)))));
+    h("ul.events", ...verdicts.map(({ node, text }) => h("li", nodeLink(node), h("span", told(text)))));
   return (vm) => [
+    lastWrites.value?.get(name)?.map((snapshot) => h("section.banner.good", lastWritesOffer(vm, snapshot))),
     h(
       "div.columns",
       card("Status", status(vm)),
@@ -162,7 +168,7 @@ export function detailsTab(signal, name) {
         "div.stack",
         container.value && containerCard(vm, container.value),
         toolCard("Size", editButton(name, "Size"), size(vm, usage.value?.get(vm.id))),
-        hasMajority() && toolCard("If its host is lost", editButton(name, "HA and backups"), ifHostIsLost(vm)),
+        hasMajority() && toolCard("If its host is lost", editButton(name, "Protection"), ifHostIsLost(vm)),
       ),
     ),
     vm.node == null
@@ -194,7 +200,7 @@ function openReachForm(name) {
         command: command("net", "explain", name, (to || "VM") + (ports ? `:${ports}` : "")),
         run: () => request("GET /v1/vms/{name}/reach", { name, to, ports }),
         result: ({ is_allowed, reason, advice }) =>
-          h("p.banner", { class: is_allowed ? "good" : "warn" }, sentence(reason), advice && hint(sentence(advice))),
+          h("p.banner", { class: is_allowed ? "good" : "warn" }, told(reason), advice && hint(told(advice))),
       };
     },
   });

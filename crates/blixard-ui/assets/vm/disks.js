@@ -2,13 +2,14 @@
 
 import { actionButton, button, choice, command, confirmButton, field, openForm } from "../actions.js";
 import { request } from "../api.js";
-import { backUpButton, backupList, loadBackups } from "../pages/backups.js";
-import { openVolumeForm, volumeTable } from "../pages/volumes.js";
 import { h } from "../dom.js";
 import { MIB, bytes, duration, mebibytes, time } from "../format.js";
 import { announce, runOperation } from "../operations.js";
+import { backUpButton, backupList, loadBackups } from "../pages/backups.js";
+import { openVolumeForm, volumeTable } from "../pages/volumes.js";
 import { projectOf, resource, usageOfVms } from "../state.js";
 import { table } from "../table.js";
+import { messageOf, told } from "../text.js";
 import { badge, facts, hint, load, loaded, moment, nodeLink, nothingYet, progress, toolCard } from "../widgets.js";
 import { openCloneForm } from "./actions.js";
 import { attachButton, attachmentsCard } from "./attachments.js";
@@ -36,9 +37,8 @@ function changeCd(vm, index, image) {
       definition.hardware = { ...definition.hardware, cds };
     });
     if (defined.differences.some(({ applies }) => applies !== "now")) return;
-    const adjusted = await adjust(defined.vm);
-    if ("failure" in adjusted && adjusted.failure)
-      throw new Error(`the guest does not have it yet: ${adjusted.failure}`);
+    const { failure } = await adjust(defined.vm);
+    if (failure) throw new Error(`the guest does not have it yet: ${messageOf(failure)}`);
   }
   const line = command("vm", "cd", image ? "insert" : "eject", vm.name, image, "--drive", index + 1);
   return { command: line, run, done: `CD drive ${index + 1} of ${vm.name} ${image ? `has ${image}` : "is empty"}.` };
@@ -72,7 +72,7 @@ export function disksTab(signal, name) {
     empty: () => "It has no replicas. With one, it outlives its host.",
     columns: [
       ["Host", (copy) => copy.node, (copy) => nodeLink(copy.node)],
-      ["State", (copy) => copy.state, (copy) => [badge(copy.state), copy.delay && hint(copy.delay)]],
+      ["State", (copy) => copy.state, (copy) => [badge(copy.state), copy.delay && hint(told(copy.delay))]],
       ["Age", (copy) => copy.age_ms, (copy) => (copy.age_ms == null ? null : duration(copy.age_ms))],
       [
         "Lacks",
@@ -121,7 +121,7 @@ export function disksTab(signal, name) {
         button("Add drive", () => openCdForm(vm, drives.length, true), { picture: "add" }),
         drives.length ? facts(Object.fromEntries(drives.map(drive))) : h("p.empty", "It has no CD drives."),
       ),
-      toolCard("Replicas", editButton(name, "HA and backups"), loaded(replicas, copies)),
+      toolCard("Replicas", editButton(name, "Protection"), loaded(replicas, copies)),
     ];
   };
 }
@@ -139,13 +139,22 @@ function openSnapshotForm(name) {
         const job = await request("PUT /v1/vms/{name}/snapshots/{snapshot}", { name, snapshot });
         announce(job.job, `VM ${name} has the snapshot ${snapshot}.`, line);
       }
-      return { command: line, run, done: "The snapshot has begun. The tasks show its progress." };
+      return { command: line, run, done: "The snapshot has begun. The page Operations shows its progress." };
     },
   });
 }
 
+/** @param {string} name */
+export const snapshotButton = (name) =>
+  button("Take snapshot", () => openSnapshotForm(name), {
+    subject: `of ${name}`,
+    project: projectOf(name),
+    picture: "snapshot",
+    kind: "primary",
+  });
+
 /** @type {(vm: Vm, snapshot: Api["Snapshot"]) => Content} */
-function snapshotButtons(vm, { name: snapshot, point }) {
+export function snapshotButtons(vm, { name: snapshot, point }) {
   const { name } = vm;
   const restart = vm.desired.power === "on";
   const loss = `The VM loses all that it has written since ${time(point.created_at)}.`;
@@ -177,23 +186,22 @@ export function snapshotsTab(signal, name) {
   let shown;
   const list = table({
     name: "snapshots",
-    key: (/** @type {Api["Snapshot"]} */ it) => it.point.id,
+    key: (/** @type {Api["Snapshot"]} */ snapshot) => snapshot.point.id,
     empty: () => nothingYet("snapshot", "No snapshots yet. Take one before a risky change."),
     columns: [
-      ["Name", (it) => it.name, (it) => h("span.name", it.name)],
-      ["Taken", (it) => it.point.created_at, (it) => moment(it.point.created_at)],
-      ["Guest", (it) => CONSISTENCY[it.point.consistency]],
-      ["Added", (it) => it.point.added_bytes, (it) => bytes(it.point.added_bytes)],
-      ["Expires by", (it) => it.schedule ?? "–"],
-      ["Actions", null, (it) => snapshotButtons(shown, it)],
+      ["Name", (snapshot) => snapshot.name, (snapshot) => h("span.name", snapshot.name)],
+      ["Taken", (snapshot) => snapshot.point.created_at, (snapshot) => moment(snapshot.point.created_at)],
+      ["Guest", (snapshot) => CONSISTENCY[snapshot.point.consistency]],
+      ["Added", (snapshot) => snapshot.point.added_bytes, (snapshot) => bytes(snapshot.point.added_bytes)],
+      ["Expires by", (snapshot) => snapshot.schedule ?? "–"],
+      ["Actions", null, (snapshot) => snapshotButtons(shown, snapshot)],
     ],
   });
   return (vm) => {
     shown = vm;
-    const take = button("Take snapshot", () => openSnapshotForm(name), { picture: "snapshot", kind: "primary" });
     return toolCard(
       "Snapshots",
-      take,
+      [editButton(name, "Protection", "Schedule"), snapshotButton(name)],
       loaded(points, ({ snapshots }) => list(snapshots.toReversed())),
     );
   };
@@ -204,5 +212,5 @@ export function backupsTab(signal, name) {
   const backups = resource(() => loadBackups(name), signal, { on: /backup/ });
   const list = backupList(false);
   return () =>
-    toolCard("Backups", [editButton(name, "HA and backups", "Schedule"), backUpButton(name)], loaded(backups, list));
+    toolCard("Backups", [editButton(name, "Protection", "Schedule"), backUpButton(name)], loaded(backups, list));
 }

@@ -4,10 +4,11 @@ import { request } from "../api.js";
 import { h } from "../dom.js";
 import { count, mebibytes } from "../format.js";
 import { icon } from "../icons.js";
+import { poolText } from "../pages/volumes.js";
 import { resource } from "../state.js";
+import { plainSentence } from "../text.js";
 import { hint, loaded, toolCard } from "../widgets.js";
 import { editButton } from "./details.js";
-import { poolText } from "../pages/volumes.js";
 import { drivesOf } from "./disks.js";
 
 /** @type {(picture: import("../icons.js").IconName, title: string, text: string, ...notes: unknown[]) => Content} */
@@ -21,7 +22,7 @@ function devices(vm, definition) {
   const isUefi = vm.options?.boot_mode.firmware === "uefi" || hardware.secure_boot;
   /** @param {Api["CardDefinition"]} card */
   function networkCard({ network, model = "virtio" }) {
-    const lan = vm.options?.lans?.find((it) => it.network === network);
+    const lan = vm.options?.lans?.find((card) => card.network === network);
     const name = lan ? `LAN ${network}` : vm.options?.network ? "private network" : "NAT of its own";
     return device("network", "Network card", name, model, lan?.mac ?? vm.options?.mac);
   }
@@ -32,8 +33,8 @@ function devices(vm, definition) {
   return h(
     "ul.devices",
     device(
-      "processor",
-      "Processors",
+      "cpu",
+      "CPUs",
       count(vm.vcpus, "vCPU"),
       `model ${vm.live?.run?.cpu_model ?? definition.cpu ?? "host"}`,
       vm.live?.accelerator,
@@ -60,7 +61,9 @@ function devices(vm, definition) {
     vm.options?.volumes?.map(({ name, size_mib }) => device("volume", `Volume ${name}`, mebibytes(size_mib), bus)),
     drivesOf(vm, definition).map(({ image }, index) => device("image", `CD drive ${index + 1}`, image ?? "empty")),
     cards.map(networkCard),
-    vm.options?.devices?.map(({ name, problem }) => device("host", "Device of the host", name, problem)),
+    vm.options?.devices?.map(({ name, problem }) =>
+      device("host", "Device of the host", name, problem && plainSentence(problem)),
+    ),
     vm.options?.screen && device("vm", "Screen", "with a tablet"),
     hardware.tpm && device("shield", "TPM", "2.0"),
     device("shell", "Serial console", "first port"),

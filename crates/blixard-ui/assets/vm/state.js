@@ -6,7 +6,7 @@ import { ago } from "../widgets.js";
 /** Returns the phase of a VM. A request that its node has not reported on yet counts as begun. @param {Vm} vm */
 export function phase({ phase, desired, observed_run, options }) {
   if (desired.deleting) return "deleting";
-  if (options?.moving_to != null) return "moving";
+  if (options?.moving_to != null) return "migrating";
   if (options?.is_paused) return "paused";
   if (desired.power === "on")
     return observed_run < desired.run && !["pending", "preparing"].includes(phase) ? "starting" : phase;
@@ -37,6 +37,6 @@ export function recovery(vm) {
 
 /** Returns the addresses of a guest, that in the private network first. @param {Vm} vm */
 export const vmAddresses = (vm) =>
-  [...new Set([vm.options?.network?.address, ...(vm.guest?.addresses ?? [])])].flatMap((it) =>
-    it ? [String(it)] : [],
+  [...new Set([vm.options?.network?.address, ...(vm.guest?.addresses ?? [])])].flatMap((address) =>
+    address ? [String(address)] : [],
   );

@@ -1,34 +1,56 @@
-// The properties of a VM that are lists, as tables: ports, rules, volumes, mounts, LANs and CDs.
+// The properties of a VM that are lists, as tables: ports, rules, volumes, mounts, LANs, CDs and devices.
 
 import { request } from "../../api.js";
+import { choicesWithHosts } from "../../pickers/resources.js";
 import { rowsField } from "../../rows.js";
 import { projectOf, vms } from "../../state.js";
 import { hostChoices } from "../../widgets.js";
 import { parsePort } from "../ports.js";
 import { itemsOf } from "./properties.js";
 
-/** @typedef {{ targets: string[], volumes: string[], lans: string[], cds: string[], containers: string[] }} Offers */
+/**
+ * Things of the cluster among which a form chooses.
+ * @typedef {object} Offers
+ * @property {Api["ImageView"][]} images
+ * @property {Api["VolumeView"][]} volumes Those that the VM has, or can get.
+ * @property {Api["PoolView"][]} pools
+ * @property {Api["DeviceDefinition"][]} devices
+ * @property {Api["Policy"][]} policies
+ * @property {string[]} targets
+ * @property {string[]} lans
+ */
 
 const PORT = { type: "number", min: 1, max: 65_535, required: true };
 const PROTOCOL = { title: "Protocol", choices: ["tcp", "udp"] };
 const RULE = /^(.*?)(?::([\d-]+)(?:\/(tcp|udp))?)?$/;
 const SUGGESTED_MAX = 200;
 
+const namesOf = (/** @type {{ name: string }[]} */ items) => items.map(({ name }) => name);
+
 /** Loads the things that a form offers. A list that an older node lacks is empty. @type {(vm?: string) => Promise<Offers>} */
 export async function loadOffers(vm) {
-  /** @type {<T extends { name: string }>(list: Promise<T[]>, fits?: (item: T) => boolean) => Promise<string[]>} */
-  const names = async (list, fits = () => true) => (await list.catch(() => [])).filter(fits).map(({ name }) => name);
+  /** @type {<T>(list: Promise<T[]>) => Promise<T[]>} */
+  const orNone = (list) => list.catch(() => []);
+  const [images, volumes, pools, devices, policies, targets, lans] = await Promise.all([
+    request("GET /v1/images"),
+    orNone(request("GET /v1/volumes")),
+    orNone(request("GET /v1/pools")),
+    orNone(request("GET /v1/devices")),
+    orNone(request("GET /v1/policies")),
+    orNone(request("GET /v1/targets")),
+    orNone(request("GET /v1/lans")),
+  ]);
   const isFree = (/** @type {Api["VolumeView"]} */ volume) =>
     volume.vm ? volume.vm === vm : !vm || projectOf(volume.name) === projectOf(vm);
-  const images = request("GET /v1/images");
-  const [targets, volumes, lans, cds, containers] = await Promise.all([
-    names(request("GET /v1/targets")),
-    names(request("GET /v1/volumes"), isFree),
-    names(request("GET /v1/lans")),
-    names(images, ({ kind }) => kind === "disk"),
-    names(images, ({ is_container }) => Boolean(is_container)),
-  ]);
-  return { targets, volumes, lans, cds, containers };
+  return {
+    images,
+    volumes: volumes.filter(isFree),
+    pools,
+    devices: devices.map(({ definition }) => definition),
+    policies: policies.map(({ definition }) => definition),
+    targets: namesOf(targets),
+    lans: namesOf(lans),
+  };
 }
 
 /** @typedef {{ columns: import("../../rows.js").RowColumn[], adds: string, lacks?: string, cells?: (item: string) => string[], item?: (cells: string[]) => string }} List */
@@ -71,14 +93,14 @@ const LISTS = {
     item: ([from, ports, protocol]) => from && (ports ? `${from}:${ports}/${protocol}` : from),
   }),
   volumes: ({ volumes }) => ({
-    columns: [{ title: "Volume", choices: volumes }],
+    columns: [{ title: "Volume", choices: namesOf(volumes) }],
     adds: "Add a volume",
     lacks: "No volume is free. The page Volumes creates one.",
   }),
   mounts: ({ volumes }) => ({
     columns: [
-      { title: "Volume", choices: volumes },
-      { title: "Folder", attributes: { placeholder: "/var/lib/data" } },
+      { title: "Volume", choices: namesOf(volumes) },
+      { title: "Mount at", attributes: { placeholder: "/var/lib/data" } },
     ],
     adds: "Mount a volume",
     lacks: "No volume is free. The page Volumes creates one.",
@@ -90,7 +112,15 @@ const LISTS = {
     adds: "Add a card",
     lacks: "There is no LAN. The page Networks adds one.",
   }),
-  cds: ({ cds }) => ({ columns: [{ title: "CD", choices: [...cds, ["none", "empty"]] }], adds: "Add a drive" }),
+  cds: ({ images }) => ({
+    columns: [{ title: "CD", choices: [...namesOf(images.filter(({ kind }) => kind === "disk")), ["none", "empty"]] }],
+    adds: "Add a drive",
+  }),
+  devices: ({ devices }) => ({
+    columns: [{ title: "Device", choices: choicesWithHosts(devices) }],
+    adds: "Add a device",
+    lacks: "No device has a name yet. The tab Devices of the page Hosts names one.",
+  }),
 };
 
 /** Creates the table of a property. @type {(property: import("./properties.js").Property, kind: keyof typeof LISTS, text: string, offers: Offers) => Content} */

@@ -1,34 +1,46 @@
 // The properties of a VM's definition, as the fields of its form.
 
+import { BANDWIDTH, MINUTES, SECONDS, SIZE } from "../../pickers/quantity.js";
+import { retentionField, scheduleField, snapshotsField } from "../../pickers/schedule.js";
+
 /**
  * @typedef {object} Property
  * @property {DefinitionPath} path Place in the definition. A list of disks or cards stands for its first or main one.
  * @property {string} label
  * @property {string} flag Flag of `vm create`, and the name of the field.
  * @property {"text" | "number" | "switch" | "choice" | "words" | "pairs" | "lines" | "texts" | "variables" | "area"} [kind]
- * @property {"ports" | "rules" | "volumes" | "mounts" | "lans" | "cds"} [rows] Table with which its words are edited.
- * @property {number} [mibFrom] Makes it a size. A bare number means GiB, and from this one on MiB.
+ * @property {"ports" | "rules" | "volumes" | "mounts" | "lans" | "cds" | "devices"} [rows] Table with which its words are edited.
+ * @property {import("../../pickers/quantity.js").Scale} [scale] Makes it a number with a unit.
+ * @property {import("../../pickers/schedule.js").Field} [picker] Creates its field.
+ * @property {[string, string][]} [words] Its possible words with their titles, each with a checkbox.
+ * @property {"ha" | "backup"} [needs] Field without whose value it has no effect, and is hidden.
  * @property {string} [hint] Value that applies while the field is empty, or an example.
- * @property {import("../../actions.js").Choice[] | "hosts" | "targets"} [choices]
+ * @property {import("../../actions.js").Choice[] | "hosts" | "targets" | "pools"} [choices]
+ * @property {boolean} [isBoolean] True for a choice whose values are "true" and "false".
  * @property {boolean} [isOn] Value of a switch that the definition leaves out.
  * @property {boolean} [isInLan] True for a property of the card in the first LAN.
  * @property {boolean} [isFixed] True if it cannot change after the creation.
  * @property {"replaces" | "none"} [set] How the flag of `vm set` changes a list, or "none" if no flag has this effect.
  */
 
-/** @type {import("../../actions.js").Choice[]} */
-const ON_OFF = [
-  ["", "default"],
-  ["true", "on"],
-  ["false", "off"],
-];
+/** Returns the choices of a switch that may also be left out. @type {(usual: string) => Partial<Property>} */
+const onOrOff = (usual) => ({
+  kind: "choice",
+  isBoolean: true,
+  choices: [
+    ["", `default: ${usual}`],
+    ["true", "on"],
+    ["false", "off"],
+  ],
+});
 
 /** Properties by their section. @type {Record<string, Property[]>} */
 export const SECTIONS = {
   Size: [
-    { path: "vcpus", label: "Processors", flag: "vcpus", kind: "number", hint: "1" },
-    { path: "memory", label: "Memory", flag: "memory", hint: "512M", mibFrom: 128 },
-    { path: "disks.size", label: "Disk", flag: "disk", hint: "size of the image", mibFrom: Infinity },
+    { path: "vcpus", label: "CPUs", flag: "vcpus", kind: "number", hint: "1" },
+    { path: "memory", label: "Memory", flag: "memory", hint: "512", scale: { ...SIZE, usual: "M" } },
+    { path: "disks.size", label: "Disk", flag: "disk", hint: "as image", scale: SIZE },
+    { path: "pool", label: "Pool", flag: "pool", kind: "choice", choices: "pools" },
   ],
   Container: [
     { path: "container.env", label: "Variables, as NAME=VALUE in each line", flag: "env", kind: "variables" },
@@ -46,18 +58,19 @@ export const SECTIONS = {
       kind: "texts",
       set: "none",
     },
-    { path: "container.workdir", label: "Folder", flag: "workdir", hint: "that of the image" },
+    { path: "container.workdir", label: "Working directory", flag: "workdir", hint: "that of the image" },
     { path: "container.user", label: "User, as UID or UID:GID", flag: "user", hint: "that of the image" },
     { path: "container.mounts", label: "Mounted volumes", flag: "mounts", kind: "pairs", rows: "mounts", set: "none" },
   ],
   General: [
     { path: "description", label: "Description", flag: "description" },
-    { path: "labels", label: "Labels", flag: "label", kind: "pairs", hint: "team=shop tier=web" },
+    { path: "labels", label: "Labels", flag: "label", kind: "pairs", hint: "none, or team=shop tier=web" },
     {
       path: "restart",
       label: "Restart when it ends",
       flag: "restart",
-      hint: "on-failure, on-failure:3, always, never",
+      kind: "choice",
+      choices: [["", "after a failure"], ["on-failure:3", "after a failure, at most 3 times"], "always", "never"],
     },
     { path: "volumes", label: "Volumes", flag: "volume", kind: "words", rows: "volumes" },
     { path: "protect", label: "Locked: refuse to delete it", flag: "locked", kind: "switch" },
@@ -108,7 +121,7 @@ export const SECTIONS = {
       label: "Network",
       flag: "net",
       kind: "choice",
-      choices: [["", "default"], "private", "user"],
+      choices: [["", "default: private"], "private", ["user", "a NAT of its own"]],
       set: "none",
     },
     { path: "network_cards.publish", label: "Published ports", flag: "publish", kind: "words", rows: "ports" },
@@ -133,24 +146,35 @@ export const SECTIONS = {
     { path: "network_cards.gateway", label: "Gateway in the first LAN", flag: "gateway", isInLan: true },
     { path: "network_cards.mac", label: "MAC address in the first LAN", flag: "mac", hint: "random", isInLan: true },
   ],
-  "HA and backups": [
-    { path: "ha", label: "HA: restart it elsewhere if its host is lost", flag: "ha", kind: "switch" },
-    { path: "replicas", label: "Replicas on other hosts", flag: "replicas", kind: "number", hint: "0" },
-    { path: "rpo", label: "RPO: their highest age", flag: "rpo", hint: "30s" },
-    { path: "max_loss", label: "Most writes that this may lose", flag: "max-loss", hint: "5m" },
-    { path: "priority", label: "Priority of such restarts", flag: "priority", kind: "number", hint: "0" },
-    { path: "start_delay", label: "Delay after a boot of its host", flag: "start-delay", hint: "none, or 90s" },
-    { path: "backup.target", label: "Scheduled backups to", flag: "backup", kind: "choice", choices: "targets" },
-    { path: "backup.every", label: "Schedule", flag: "every", hint: "daily, 6h, sun@02:30 Europe/Berlin" },
-    { path: "backup.keep", label: "Keep", flag: "keep", hint: "7d,4w,6mo" },
-    { path: "backup.verify", label: "Verify them", flag: "verify-every", hint: "never" },
-    { path: "snapshots", label: "Scheduled snapshots", flag: "snapshots", hint: "none, or hourly:24" },
+  Protection: [
+    { path: "ha", label: "HA: restart on another host after a loss", flag: "ha", kind: "switch" },
+    { path: "replicas", label: "Replicas on other hosts", flag: "replicas", kind: "number" },
+    { path: "rpo", label: "RPO: how far a replica may lag", flag: "rpo", hint: "30", scale: SECONDS },
+    { path: "max_loss", label: "Maximum data loss", flag: "max-loss", hint: "5", scale: MINUTES, needs: "ha" },
+    { path: "priority", label: "HA priority", flag: "priority", kind: "number", hint: "0", needs: "ha" },
+    { path: "backup.target", label: "Back up to", flag: "backup", kind: "choice", choices: "targets" },
+    { path: "backup.every", label: "Backup schedule", flag: "every", picker: scheduleField("daily"), needs: "backup" },
+    { path: "backup.keep", label: "Backup retention", flag: "keep", picker: retentionField, needs: "backup" },
+    {
+      path: "backup.verify",
+      label: "Verify backups",
+      flag: "verify-every",
+      picker: scheduleField(""),
+      needs: "backup",
+    },
+    { path: "snapshots", label: "Snapshots", flag: "snapshots", picker: snapshotsField },
     {
       path: "ignore_policies",
-      label: "Settings that no policy gives it",
+      label: "Ignore policies for",
       flag: "ignore-policy",
       kind: "words",
-      hint: "ha replicas rpo backup snapshots",
+      words: [
+        ["ha", "HA"],
+        ["replicas", "replicas"],
+        ["rpo", "RPO"],
+        ["backup", "backups"],
+        ["snapshots", "snapshots"],
+      ],
       set: "replaces",
     },
   ],
@@ -161,10 +185,9 @@ export const SECTIONS = {
       label: "Labels that its host needs",
       flag: "require",
       kind: "pairs",
-      hint: "disk=ssd",
+      hint: "none, or disk=ssd",
       set: "replaces",
     },
-    { path: "pool", label: "Pool of its disk", flag: "pool", hint: "default" },
     { path: "placement.anti_affinity", label: "Group on different hosts", flag: "anti-affinity" },
     {
       path: "placement.strategy",
@@ -184,11 +207,17 @@ export const SECTIONS = {
       choices: [["", "shut down"], "suspend"],
     },
     {
+      path: "start_delay",
+      label: "Start delay after its host boots",
+      flag: "start-delay",
+      hint: "none",
+      scale: SECONDS,
+    },
+    {
       path: "lazy",
       label: "Boot before the image has arrived",
       flag: "lazy",
-      kind: "choice",
-      choices: ON_OFF,
+      ...onOrOff("for large images"),
       set: "none",
     },
   ],
@@ -204,7 +233,7 @@ export const SECTIONS = {
         ["uefi", "UEFI"],
       ],
     },
-    { path: "hardware.secure_boot", label: "Secure Boot", flag: "secure-boot", kind: "choice", choices: ON_OFF },
+    { path: "hardware.secure_boot", label: "Secure Boot", flag: "secure-boot", ...onOrOff("off") },
     {
       path: "hardware.disk_bus",
       label: "Disk bus",
@@ -230,31 +259,25 @@ export const SECTIONS = {
         ["cd", "CD"],
       ],
     },
-    { path: "hardware.devices", label: "Devices of its host", flag: "device", kind: "words", hint: "none, or zigbee" },
-    { path: "cpu", label: "Processor model", flag: "cpu", hint: "host, cluster, EPYC-Rome" },
+    { path: "hardware.devices", label: "Devices of its host", flag: "device", kind: "words", rows: "devices" },
+    { path: "cpu", label: "CPU model", flag: "cpu", hint: "host (or cluster, EPYC-Rome, …)" },
     { path: "hardware.uuid", label: "UUID", flag: "uuid", hint: "random" },
     {
       path: "hardware.disk_bandwidth",
-      label: "Disk data in a second",
+      label: "Disk bandwidth",
       flag: "disk-bandwidth",
-      hint: "no limit, or 100M",
-      mibFrom: 0,
-    },
-    {
-      path: "hardware.disk_iops",
-      label: "Disk operations in a second",
-      flag: "disk-iops",
-      kind: "number",
       hint: "no limit",
+      scale: BANDWIDTH,
     },
-    { path: "hardware.balloon", label: "Return free memory", flag: "balloon", kind: "choice", choices: ON_OFF },
+    { path: "hardware.disk_iops", label: "Disk IOPS", flag: "disk-iops", kind: "number", hint: "no limit" },
+    { path: "hardware.balloon", label: "Return free memory", flag: "balloon", ...onOrOff("on") },
     { path: "hardware.tpm", label: "TPM 2.0", flag: "tpm", kind: "switch" },
     { path: "screen", label: "Screen and tablet", flag: "screen", kind: "switch" },
     { path: "hardware.local_time", label: "Clock in local time", flag: "local-time", kind: "switch" },
     { path: "hardware.hyperv", label: "Hyper-V enlightenments", flag: "hyperv", kind: "switch" },
     { path: "hardware.huge_pages", label: "Huge pages", flag: "huge-pages", kind: "switch" },
     { path: "hardware.watchdog", label: "Watchdog: restart it when it hangs", flag: "watchdog", kind: "switch" },
-    { path: "hardware.nested", label: "Nested virtualisation", flag: "nested", kind: "choice", choices: ON_OFF },
+    { path: "hardware.nested", label: "Nested virtualisation", flag: "nested", ...onOrOff("off") },
   ],
 };
 
@@ -345,7 +368,7 @@ function attachMounted(definition) {
   const base = (/** @type {string} */ name) => name.split(".")[0];
   const volumes = (definition.volumes ??= []);
   for (const name of Object.keys(definition.container?.mounts ?? {})) {
-    if (volumes.every((it) => base(it) !== base(name))) volumes.push(name);
+    if (volumes.every((volume) => base(volume) !== base(name))) volumes.push(name);
   }
 }
 
@@ -371,7 +394,7 @@ export function withValues(original, properties, values) {
       owner[key] = Object.fromEntries(items.map((pair) => pair.split(/=(.*)/s, 2).concat("")));
     else if (["words", "lines", "texts"].includes(property.kind ?? "")) owner[key] = items;
     else if (property.kind === "number" || property.choices === "hosts") owner[key] = Number(text);
-    else if (property.choices === ON_OFF) owner[key] = text === "true";
+    else if (property.isBoolean) owner[key] = text === "true";
     else owner[key] = property.kind === "area" ? text : text.trim();
   }
   if (properties.some(({ flag }) => flag === "mounts")) attachMounted(definition);

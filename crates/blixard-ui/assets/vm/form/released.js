@@ -1,16 +1,12 @@
 // Creates a VM with the requests of release 0.2.0, in a cluster that is not upgraded yet.
 
 import { request } from "../../api.js";
+import { inMib } from "../../pickers/quantity.js";
+import { messageOf } from "../../text.js";
 
 const PORT = /^(?:\[?(.+?)\]?:)?(\d+):(\d+)(?:\/(tcp|udp))?$/;
 /** Fields of the form that these requests have. */
 const FLAGS = ["vcpus", "memory", "disk", "host", "publish", "ssh-key", "user-data", "screen"];
-
-/** @param {string | undefined} text */
-function mebibytes(text) {
-  if (text && !/^\d+[MGT]$/.test(text)) throw new Error(`${text} is no size: write it as 512M or 4G`);
-  return text ? parseInt(text, 10) * 1024 ** "MGT".indexOf(text.slice(-1)) : null;
-}
 
 /** @type {(text: string) => Api["PublishedPort"]} */
 function publishedPort(text) {
@@ -34,7 +30,7 @@ function publishedPort(text) {
 export async function createAsReleased(definition, start, given, refusal) {
   const { name, image, vcpus = 1, screen, first_boot: seed } = definition;
   const newer = given.find(({ flag }) => !FLAGS.includes(flag));
-  if (newer) throw new Error(`"${newer.label}" needs an upgraded cluster: ${refusal.message}`);
+  if (newer) throw new Error(`"${newer.label}" needs an upgraded cluster: ${messageOf(refusal)}`);
   // Such a node does not check them.
   if (seed?.ssh_keys?.join().includes("PRIVATE KEY"))
     throw new Error("this is a private key: paste the file that ends in .pub");
@@ -46,8 +42,8 @@ export async function createAsReleased(definition, start, given, refusal) {
       name,
       image,
       vcpus,
-      memory_mib: mebibytes(definition.memory) ?? 512,
-      disk_mib: mebibytes(definition.disks?.[0].size),
+      memory_mib: inMib(definition.memory ?? "512M"),
+      disk_mib: definition.disks ? inMib(definition.disks[0].size) : null,
       node: definition.placement?.node,
       publish: definition.network_cards?.[0].publish?.map(publishedPort),
       seed: { user_data: seed?.user_data ?? null, ssh_keys: seed?.ssh_keys ?? [] },

@@ -4,10 +4,11 @@
 import { button, command, confirmButton, field, notify, openForm, textField } from "../actions.js";
 import { request, send, url } from "../api.js";
 import { h } from "../dom.js";
-import { bytes, quote, sentence } from "../format.js";
+import { bytes, quote } from "../format.js";
 import { changesOf, resource, stream } from "../state.js";
 import { table } from "../table.js";
-import { card, header, loaded, moment, nodeLink } from "../widgets.js";
+import { errorText, told } from "../text.js";
+import { card, header, hint, loaded, moment, nodeLink } from "../widgets.js";
 
 function openCreateForm() {
   const plan = ({ name }) => ({
@@ -29,7 +30,7 @@ export function documentsPage(signal) {
       ["Name", (item) => item.name, (item) => h("a.name", { href: `#/documents/${item.name}` }, item.name)],
       ["Keys", (item) => item.keys],
       ["Size", (item) => item.bytes, (item) => bytes(item.bytes)],
-      ["Origin", origin, (item) => [origin(item), h("div.hint", item.origin?.failure)]],
+      ["Origin", origin, (item) => [origin(item), item.origin?.failure && hint(told(item.origin.failure))]],
     ],
   });
   return () => [
@@ -71,7 +72,7 @@ async function edit(name, key) {
     if (/[\0\ufffd]/.test(text)) throw new Error("the value is not text: read it with the command");
     openValueForm(name, key, text);
   } catch (error) {
-    notify(sentence(error.message), command("doc", "get", name, key), "bad");
+    notify(errorText(error), command("doc", "get", name, key), "bad");
   }
 }
 
@@ -85,7 +86,7 @@ export function documentPage(signal, name) {
       .filter((entry) => !entry.deleted);
   const buttons = ({ key }) => [
     button("Edit", () => edit(name, key), { subject: key, worksAlone: true }),
-    confirmButton("Delete", key, "This deletes the key on all nodes. It cannot be undone.", {
+    confirmButton("Delete", key, "This deletes the key on all hosts. It cannot be undone.", {
       worksAlone: true,
       command: command("doc", "delete", name, key),
       run: () => request("DELETE /v1/documents/{document}/value", { document: name, key }),

@@ -34,11 +34,13 @@ function openLanForm(lan) {
   });
 }
 
+/** @param {boolean} isMain */
+export const lanButton = (isMain) =>
+  button("Add LAN", () => openLanForm(), { role: "admin", kind: isMain && "primary", picture: "add" });
+
 /** @type {Page} */
 export function lansPage(signal) {
   const lans = resource(() => request("GET /v1/lans"), signal, { on: /^state$/ });
-  const add = (/** @type {boolean} */ isMain) =>
-    button("Add LAN", () => openLanForm(), { role: "admin", kind: isMain && "primary", picture: "add" });
   const buttons = (/** @type {Api["LanView"]} */ lan) => [
     button("Change", () => openLanForm(lan), { subject: lan.name, role: "admin" }),
     confirmButton("Delete", lan.name, "The bridges of the hosts stay.", {
@@ -52,7 +54,7 @@ export function lansPage(signal) {
     name: "LANs",
     key: (/** @type {Api["LanView"]} */ lan) => lan.name,
     empty: () =>
-      nothingYet("network", "No LANs. With one, a guest gets an address in the network of its host.", add(false)),
+      nothingYet("network", "No LANs. With one, a guest gets an address in the network of its host.", lanButton(false)),
     hasFilter: true,
     order: "Name",
     columns: [
@@ -83,7 +85,7 @@ export function lansPage(signal) {
     ],
   });
   return () => [
-    header("Networks", command("net", "list"), add(true)),
+    header("Networks", command("net", "list"), lanButton(true)),
     card("The private network", guests(vms().filter((vm) => vm.options?.network))),
     card("LANs", loaded(lans, list)),
   ];

@@ -7,8 +7,7 @@ import { h } from "../dom.js";
 import { count } from "../format.js";
 import { may, resource, state } from "../state.js";
 import { table } from "../table.js";
-import { badge, card, facts, header, loaded, moment } from "../widgets.js";
-import { joinButton } from "./host.js";
+import { badge, card, facts, header, loaded, moment, toolCard } from "../widgets.js";
 import { recipientsCard } from "./notifications.js";
 
 /** Describes the value of a setting with a button that changes it. `words` begin the command. */
@@ -26,7 +25,7 @@ function setting(name, value, input, words) {
   const onclick = () => openForm({ title, fields: input, submit: "Save", plan });
   return h(
     "div.toolbar",
-    count(value, "node"),
+    count(value, "host"),
     button("Change", onclick, { subject: `the number of ${name}`, role: "admin" }),
   );
 }
@@ -49,8 +48,35 @@ function settings({ cluster_id: id, settings: { voters, copies } }) {
   });
 }
 
+const HOUR_MS = 3_600_000;
+const LIFETIMES_MS = { "1h": HOUR_MS, "24h": 24 * HOUR_MS, "7d": 168 * HOUR_MS };
+
+function openTokenForm() {
+  openForm({
+    title: "Create a join token",
+    manual: "clusters.md",
+    text: "A token is for a host that you install yourself, such as one without ssh. Otherwise use Add host.",
+    fields: [
+      choice("Valid for", "ttl", [
+        ["1h", "1 hour"],
+        ["24h", "1 day"],
+        ["7d", "7 days"],
+      ]),
+      field("Hosts that may use it", "uses", { type: "number", min: 1, value: 1, required: true }),
+    ],
+    submit: "Create",
+    plan: ({ ttl, uses }) => ({
+      command: command("cluster", "token", "create", "--ttl", ttl, "--uses", uses),
+      run: () => request("POST /v1/tokens", {}, { ttl_ms: LIFETIMES_MS[ttl], uses: Number(uses) }),
+      result: ({ ticket }) => [h("p", "Keep this ticket secret. It cannot be shown again."), h("code", ticket)],
+    }),
+  });
+}
+
+const tokenButton = () => button("Create token", openTokenForm, { role: "admin", picture: "add" });
+
 const revokeButton = ({ id }) =>
-  confirmButton("Revoke", `token ${id}`, "No further node can join with it.", {
+  confirmButton("Revoke", `token ${id}`, "No further host can join with it.", {
     command: command("cluster", "token", "revoke", id),
     run: () => request("DELETE /v1/tokens/{token}", { token: id }),
     role: "admin",
@@ -79,8 +105,8 @@ export function settingsPage(signal) {
     ],
   });
   return () => [
-    header("Settings", command("cluster", "status"), joinButton()),
+    header("Settings", command("cluster", "status")),
     h("div.columns", card("Cluster", loaded(state.cluster, settings)), card("This browser", themeChoice())),
-    may("admin") && [card("Join tokens", loaded(tokens, list)), recipients()],
+    may("admin") && [toolCard("Join tokens", tokenButton(), loaded(tokens, list)), recipients()],
   ];
 }

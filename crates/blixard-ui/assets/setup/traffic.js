@@ -3,13 +3,11 @@
 
 import { button, choice, command, field, flag, openForm } from "../actions.js";
 import { request } from "../api.js";
-import { h } from "../dom.js";
 import { NONE, bytes, rate, sum } from "../format.js";
+import { RATE, quantityField } from "../pickers/quantity.js";
 import { changesOf, hostName, hostWord, resource } from "../state.js";
 import { table } from "../table.js";
 import { card, header, hostChoices, loaded, nodeLink } from "../widgets.js";
-
-const RATE = { pattern: "[0-9]+[KMG]iB/s", placeholder: "none", title: "A rate such as 500KiB/s or 20MiB/s" };
 
 const parseRate = (text) => (text ? parseInt(text, 10) * 1024 ** (1 + "KMG".indexOf(text.at(-5))) : null);
 const rateText = (limit) => limit && (limit % 2 ** 20 ? `${Math.ceil(limit / 1024)}KiB/s` : `${limit / 2 ** 20}MiB/s`);
@@ -19,8 +17,8 @@ function openLimitForm({ node, peer, up_bytes_per_s: up, down_bytes_per_s: down 
   openForm({
     title: `Limit the transfers of ${hostName(node)}`,
     fields: [
-      field("Sending", "up", { value: rateText(up), ...RATE }),
-      field("Receiving", "down", { value: rateText(down), ...RATE }),
+      quantityField("Sending", "up", RATE, { value: rateText(up), placeholder: "no limit" }),
+      quantityField("Receiving", "down", RATE, { value: rateText(down), placeholder: "no limit" }),
       choice("Peer", "peer", [["", "all together"], ...others], peer),
     ],
     submit: "Set limits",

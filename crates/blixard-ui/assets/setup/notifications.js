@@ -5,10 +5,17 @@ import { request } from "../api.js";
 import { h } from "../dom.js";
 import { resource } from "../state.js";
 import { table } from "../table.js";
+import { told } from "../text.js";
 import { hint, loaded, tags, toolCard } from "../widgets.js";
 
-/** @type {Api["Topic"][]} */
-const TOPICS = ["node-lost", "quorum-thin", "disk-full", "vm-failed"];
+/** @type {Record<string, string>} */
+const TITLES = {
+  "node-lost": "a host is lost",
+  "quorum-thin": "no further host may fail",
+  "disk-full": "a disk is nearly full",
+  "vm-failed": "a VM fails",
+};
+const TOPICS = /** @type {Api["Topic"][]} */ (Object.keys(TITLES));
 
 function openRecipientForm() {
   openForm({
@@ -17,7 +24,7 @@ function openRecipientForm() {
       field("Name", "name", { required: true }),
       choice("Kind", "kind", ["webhook", "ntfy", "email"]),
       h("div.wide", field("URL", "url", { required: true })),
-      TOPICS.map((topic) => checkbox(topic, topic, true)),
+      TOPICS.map((topic) => checkbox(TITLES[topic], topic, true)),
     ],
     submit: "Add",
     plan(values) {
@@ -55,12 +62,20 @@ export function recipientsCard(signal) {
   const recipients = resource(() => request("GET /v1/recipients"), signal, { on: /^recipient / });
   const list = table({
     name: "recipients",
-    key: (/** @type {Api["RecipientView"]} */ it) => it.name,
-    empty: () => "Nobody is told when a host is lost or a VM fails.",
+    key: (/** @type {Api["RecipientView"]} */ recipient) => recipient.name,
+    empty: () => "No recipient is told when a host is lost or a VM fails.",
     columns: [
-      ["Name", (it) => it.name, (it) => h("span.name", it.name)],
-      ["Address", (it) => it.address, (it) => [`${it.kind}, ${it.address}`, hint(it.failure)]],
-      ["Topics", (it) => it.topics.join(), (it) => tags(it.topics)],
+      ["Name", (recipient) => recipient.name, (recipient) => h("span.name", recipient.name)],
+      [
+        "Address",
+        (recipient) => recipient.address,
+        (recipient) => [`${recipient.kind}, ${recipient.address}`, recipient.failure && hint(told(recipient.failure))],
+      ],
+      [
+        "Topics",
+        (recipient) => recipient.topics.join(),
+        (recipient) => tags(recipient.topics.map((topic) => TITLES[topic] ?? topic)),
+      ],
       ["Actions", null, buttons],
     ],
   });

@@ -1,12 +1,15 @@
 // The dialog that brings back VMs whose disks are lost. The node ranks their copies, and the user confirms or chooses.
 
-import { checkbox, command, openDialog, openForm } from "../actions.js";
-import { failureOf, request } from "../api.js";
-import { h, patch } from "../dom.js";
-import { count, duration, time } from "../format.js";
-import { awaitOperation } from "../operations.js";
-import { hostName } from "../state.js";
-import { hint, told } from "../widgets.js";
+import { checkbox, command, openDialog, openForm, problem } from "../../actions.js";
+import { failureOf, request } from "../../api.js";
+import { h, patch } from "../../dom.js";
+import { count, duration, time } from "../../format.js";
+import { awaitOperation } from "../../operations.js";
+import { hostName } from "../../state.js";
+import { clause } from "../../text.js";
+import { hint } from "../../widgets.js";
+import { portLinks } from "../ports.js";
+import { vmAddresses } from "../state.js";
 
 /** Requests that wait at the same time. Each asks all nodes and targets, and a browser has six connections. */
 const PARALLEL_MAX = 3;
@@ -19,7 +22,7 @@ const ROWS_OF_A_KIND_MAX = 3;
  * @typedef {object} Plan
  * @property {string} name
  * @property {Api["VmRecoveryView"]} [view]
- * @property {string} [refusal] Reason why there is no view.
+ * @property {Failure} [refusal] Reason why there is no view.
  */
 
 /**
@@ -57,7 +60,7 @@ function lossOf({ is_complete, loss_ms }) {
 
 /** Describes why a copy cannot be chosen, or what else follows from its choice. @param {Copy} copy */
 function notesOf({ obstacle, is_unknown, continues_on, volumes_from_replicas, detached_volumes, image }) {
-  if (obstacle) return hint(told(`it cannot be ${is_unknown ? "read" : "used"}: ${obstacle}.`));
+  if (obstacle) return hint(`It cannot be ${is_unknown ? "read" : "used"}: `, clause(obstacle), ".");
   return [
     continues_on != null && hint(`The VM continues on ${hostName(continues_on)}.`),
     image != null && hint(`The VM changes to image ${image}, on which this copy lies.`),
@@ -79,6 +82,12 @@ function shownCopies({ copies, chosen }) {
   });
 }
 
+/** @type {(content: string, loss: string) => Content} */
+const factCells = (content, loss) => [
+  h("td", { "data-title": "Has" }, content),
+  h("td", { "data-title": "Would lose" }, loss),
+];
+
 /** @param {Api["VmRecoveryView"]} view */
 function copyTable(view) {
   /** @param {Copy} copy */
@@ -88,89 +97,125 @@ function copyTable(view) {
     return h(
       "tr",
       h("td", copy.obstacle ? title : h("label.check", h("input", attributes), title), notesOf(copy)),
-      h("td", contentOf(copy)),
-      h("td", lossOf(copy)),
+      factCells(contentOf(copy), lossOf(copy)),
     );
   }
   const headings = ["Copy", "Has", "Would lose"].map((title) => h("th", { scope: "col" }, title));
-  const rows = shownCopies(view).map(row);
+  /** @type {(value: string, title: string, content: string, loss: string) => Content} */
+  function otherRow(value, title, content, loss) {
+    const attributes = { type: "radio", name: fieldOf(view.vm), value, checked: !value && !view.chosen };
+    return h(
+      "tr",
+      h("td", { colspan: !content && 3 }, h("label.check", h("input", attributes), title)),
+      content && factCells(content, loss),
+    );
+  }
+  const rows = [
+    shownCopies(view).map(row),
+    // Giving a disk up is offered only as the last resort.
+    !view.chosen && otherRow("empty", "an empty disk", "only its image", "all its data"),
+    otherRow("", "none: leave it down for now", "", ""),
+  ];
   return h("table", { "aria-label": `Copies of ${view.vm}` }, h("thead", h("tr", headings)), h("tbody", rows));
 }
 
 /** @param {Plan} plan */
 function describe({ name, view, refusal }) {
   const title = h("strong", name);
-  if (!view) return h("li", title, h("p.banner.bad", told(refusal ?? "")));
+  if (!view) return h("li", title, problem(refusal));
   if (!view.problem) return h("li", title, " has its disks, so there is nothing to recover.");
 
-  const { chosen, copies, silent_node } = view;
+  const { chosen, copies } = view;
   const mayMissBetter = copies.some((copy) => copy.is_unknown) && !chosen?.is_complete;
   const warnings = [
     !chosen && `No copy of ${name} can be used now.`,
     chosen && mayMissBetter && "A copy that cannot be read may have later writes.",
-    chosen && silent_node != null && `If ${hostName(silent_node)} is still on, ${name} runs twice.`,
   ].filter(Boolean);
   return h(
     "li",
     title,
-    ` ${told(view.problem)}.`,
-    copies.length > 0 && copyTable(view),
-    warnings.length > 0 && h("p.banner.warn", warnings.join(" ")),
+    [" cannot start: ", clause(view.problem), "."],
+    copyTable(view),
+    warnings.length > 0 && hint(warnings.join(" ")),
   );
 }
 
+/** @typedef {{ name: string, from: string }} Step */
+
 /**
- * Recovers each VM from its copy, and returns the failures.
- * @type {(steps: { name: string, from: string }[], say: (content: Content) => void) => Promise<string[]>}
+ * Recovers each VM from its copy. Returns the failure of each VM that has one.
+ * @type {(steps: Step[], starts: boolean, say: (content: Content) => void) => Promise<Map<string, Failure>>}
  */
-async function recover(steps, say) {
-  /** @type {string[]} */
-  const failures = [];
+async function recover(steps, starts, say) {
+  /** @type {Map<string, Failure>} */
+  const failures = new Map();
   /** @type {{ name: string, id: string }[]} */
   const begun = [];
 
   // All begin before the first wait, because a restore may take hours and a failover takes seconds.
   await forEachInParallel(steps, async ({ name, from }) => {
     try {
-      const { operation } = await request("POST /v1/vms/{name}/recover", { name }, { from, is_confirmed: true });
+      const body = { from, stays_off: !starts, is_confirmed: true };
+      const { operation } = await request("POST /v1/vms/{name}/recover", { name }, body);
       if (operation) begun.push({ name, id: operation.id });
     } catch (error) {
-      failures.push(`VM ${name}: ${failureOf(error).message}`);
+      failures.set(name, failureOf(error));
     }
   });
   for (const { name, id } of begun) {
-    await awaitOperation(id, say).catch((error) => failures.push(`VM ${name}: ${failureOf(error).message}`));
+    await awaitOperation(id, say).catch((error) => failures.set(name, failureOf(error)));
   }
   return failures;
 }
 
+/** Describes where a VM is reachable again, or why it is not. @type {(name: string, failure?: Failure) => Promise<Content>} */
+async function outcomeOf(name, failure) {
+  if (failure) return h("li", h("strong", name), problem(failure));
+  const vm = await request("GET /v1/vms/{name}", { name }).catch(() => undefined);
+  const address = vm && vmAddresses(vm)[0];
+  const hasPorts = vm && (vm.options?.network?.publish ?? vm.publish).length > 0;
+  return h(
+    "li",
+    [h("strong", name), " is back", vm?.node != null && ` on ${hostName(vm.node)}`],
+    [address && `, with its address ${address}`, hasPorts ? [" and its ports ", portLinks(vm)] : "."],
+  );
+}
+
 /** @type {(title: string, plans: Plan[]) => void} */
 function openChoice(title, plans) {
-  const usable = plans.filter(({ view }) => view?.chosen);
-  const silentNodes = new Set(usable.flatMap(({ view }) => view?.silent_node ?? []));
-  const silentHosts = [...silentNodes].map((node) => hostName(node)).join(", ");
+  const silentNodes = new Set(plans.flatMap(({ view }) => view?.silent_node ?? []));
+  const silentHosts = [...silentNodes].map(hostName).join(", ");
   openForm({
     title,
-    text: "Each VM keeps its name, addresses, ports and backups, and starts. The disks on a lost host are not deleted.",
+    manual: "recovery.md",
+    isLarge: true,
+    text: "Each VM keeps its name, address, ports and backups. The disks on a lost host are not deleted.",
     fields: [
-      h("ul.changes.wide", plans.map(describe)),
+      h("ul.changes.copies.wide", plans.map(describe)),
+      h("div.wide", checkbox("Start at once", "start", true)),
       silentNodes.size > 0 &&
-        h("div.wide", checkbox(`I have made sure that ${silentHosts} is off, so that no VM runs twice`, "off")),
+        h(
+          "div.wide.banner.warn",
+          checkbox(`I have made sure that ${silentHosts} is off. Otherwise a VM would run twice.`, "off"),
+        ),
     ],
-    submit: `Bring back ${count(usable.length, "VM")}`,
+    submit: "Bring back",
     plan(values) {
-      const steps = usable.map(({ name }) => ({ name, from: values[fieldOf(name)] }));
+      const steps = plans.map(({ name }) => ({ name, from: values[fieldOf(name)] })).filter(({ from }) => from);
+      const starts = Boolean(values.start);
+      const commands = steps.map(({ name, from }) =>
+        command("vm", "recover", name, from === "empty" ? "--empty" : ["--from", from], !starts && "--no-start"),
+      );
       return {
-        command: steps.map(({ name, from }) => command("vm", "recover", name, "--from", from)).join("\n"),
+        command: commands.join("\n") || command("vm", "recover", plans[0].name, "--dry-run"),
         async run(say) {
+          if (steps.length === 0) throw new Error("choose a copy first");
           if (silentNodes.size > 0 && !values.off)
             throw new Error(`make sure that ${silentHosts} is off, and confirm that`);
-          return recover(steps, say);
+          const failures = await recover(steps, starts, say);
+          return Promise.all(steps.map(({ name }) => outcomeOf(name, failures.get(name))));
         },
-        result: (failures) => [
-          h("p", `${count(steps.length - failures.length, "VM")} of ${steps.length} will run again.`),
-          failures.map((message) => h("p.banner.bad", told(message))),
-        ],
+        result: (outcomes) => h("ul.changes", outcomes),
       };
     },
   });
@@ -195,12 +240,12 @@ export async function openRecovery(title, names) {
     try {
       plan.view = await request("POST /v1/vms/{name}/recover", { name: plan.name }, {});
     } catch (error) {
-      plan.refusal = failureOf(error).message;
+      plan.refusal = failureOf(error);
     }
   });
   if (!dialog.open) return;
 
-  if (plans.some(({ view }) => view?.chosen)) {
+  if (plans.some(({ view }) => view?.problem)) {
     dialog.close();
     openChoice(title, plans);
   } else {

@@ -1,4 +1,4 @@
-// Long work of all kinds in one list.
+// Long work of all kinds in one list, and the operations and failovers that have ended.
 
 import { actionButton, command } from "../actions.js";
 import { ALL_PROJECTS, request } from "../api.js";
@@ -6,28 +6,19 @@ import { h } from "../dom.js";
 import { duration, rate, sentence } from "../format.js";
 import { cancelImport, imports } from "../imports.js";
 import { cancellation, progressOf } from "../operations.js";
-import {
-  changesOf,
-  hostName,
-  hostWord,
-  isConfined,
-  loadOperations,
-  resource,
-  state,
-  vms,
-  withHostNames,
-} from "../state.js";
+import { changesOf, hostName, hostWord, isConfined, loadOperations, resource, state, vms } from "../state.js";
 import { table } from "../table.js";
+import { clause, errorText, eventText, plainSentence, prose, told } from "../text.js";
 import { badge, card, header, hint, loaded, moment, nothingYet, progress, vmLink } from "../widgets.js";
 
 const PROGRESS_EVERY_MS = 1000;
-/** Tasks whose progress is asked for. Each takes a request. */
+/** Rows whose progress is asked for. Each takes a request. */
 const ASKED_MAX = 20;
 
 /**
- * @typedef {object} Task
+ * @typedef {object} Work
  * @property {string} title
- * @property {string} [id] Tells two tasks with one title apart.
+ * @property {string} [id] Tells two rows with one title apart.
  * @property {Content} about
  * @property {Content} [progress]
  * @property {() => Promise<Content>} [ask] Loads the progress.
@@ -36,9 +27,9 @@ const ASKED_MAX = 20;
  * @property {boolean} [hasFailed]
  */
 
-const titleOf = (/** @type {Api["OperationView"]} */ { description }) => withHostNames(sentence(description));
+const titleOf = (/** @type {Api["OperationView"]} */ { description }) => plainSentence(description);
 
-/** @type {(operation: Api["OperationView"]) => Task} */
+/** @type {(operation: Api["OperationView"]) => Work} */
 const running = (operation) => ({
   title: titleOf(operation),
   id: operation.id,
@@ -47,25 +38,25 @@ const running = (operation) => ({
   cancel: operation.can_cancel && cancellation(operation),
 });
 
-/** @type {(vm: Vm) => Task[]} */
+/** @type {(vm: Vm) => Work[]} */
 function firstReplicas({ name, options }) {
   const copying = options?.replicas?.filter(({ node, state }) => state === "copying" && node !== options.moving_to);
   return (copying ?? []).map(({ node }) => ({
     title: `First replica of ${name} on ${hostName(node)}`,
     about: vmLink(name),
     async ask() {
-      const copy = (await request("GET /v1/vms/{name}/replicas", { name })).find((it) => it.node === node);
-      return progress(copy?.delay ?? "copying", copy?.bytes_done, copy?.bytes_total);
+      const copy = (await request("GET /v1/vms/{name}/replicas", { name })).find((replica) => replica.node === node);
+      return progress(plainSentence(copy?.delay ?? "copying"), copy?.bytes_done, copy?.bytes_total);
     },
   }));
 }
 
-/** @type {(running: import("../imports.js").Import) => Task} */
+/** @type {(running: import("../imports.js").Import) => Work} */
 const imported = ({ name, status }) => ({
   title: `Import of ${name}`,
   about: h("a", { href: "#/images" }, "Images"),
   progress: status.failure
-    ? h("p.banner.bad", sentence(status.failure))
+    ? h("p.banner.bad", prose(sentence(status.failure)))
     : progress(status.step, status.bytes_done, status.bytes_total),
   hasFailed: Boolean(status.failure),
   cancel: {
@@ -85,7 +76,7 @@ const REASONS = {
   prefetch: "ahead of need",
 };
 
-/** @type {(node: number, transfer: Api["QueuedView"]) => Task} */
+/** @type {(node: number, transfer: Api["QueuedView"]) => Work} */
 function transfer(node, { image: name, state, priority, failure, ...now }) {
   const title = `Transfer of ${name} to ${hostName(node)}`;
   /** @type {(verb: string, run: Action["run"], done: string) => Action} */
@@ -102,7 +93,7 @@ function transfer(node, { image: name, state, priority, failure, ...now }) {
     now.holders.length > 0 && `from ${now.holders.map(hostName).join(", ")}`,
     state === "running" && rate(now.bytes_per_s),
     now.eta_ms != null && `${duration(now.eta_ms)} left`,
-    failure,
+    failure && plainSentence(failure),
   ];
   return {
     title,
@@ -115,45 +106,83 @@ function transfer(node, { image: name, state, priority, failure, ...now }) {
   };
 }
 
-/** Returns the tasks that follow from the data which all pages have. */
-const knownTasks = () => [
+/** Returns the work that follows from the data which all pages have. */
+const knownWork = () => [
   ...(imports.value ?? []).map(imported),
   ...(state.operations.value ?? []).map(running),
   ...vms().flatMap(firstReplicas),
 ];
 
-const keyOf = (/** @type {Task} */ task) => task.id ?? task.title;
+const keyOf = (/** @type {Work} */ work) => work.id ?? work.title;
+
+/** @typedef {{ key: string, title: string, note: Content, result: string, by: string, begunAt: number, tookMs?: number }} Ended */
+
+/** @type {(operation: Api["OperationView"]) => Ended} */
+const endedOperation = (operation) => ({
+  key: operation.id,
+  title: titleOf(operation),
+  note: operation.failure && told(operation.failure.message),
+  result: operation.state,
+  by: operation.by,
+  begunAt: operation.begun_at,
+  tookMs: (operation.ended_at ?? 0) - operation.begun_at,
+});
+
+/** @type {(event: Api["EventView"]) => Ended} */
+function endedFailover(event) {
+  const lostHost = event.failover?.from;
+  const from = lostHost == null ? "" : ` from ${hostName(lostHost)}`;
+  return {
+    key: `event ${event.number}`,
+    title: `Failover of ${event.vm ?? "a volume"}${from} to ${hostName(event.node ?? 0)}`,
+    note: eventText(event),
+    result: "succeeded",
+    by: lostHost == null ? event.by : "HA",
+    begunAt: event.at,
+  };
+}
+
+/**
+ * Returns the operations that have ended and the failovers, the newest first. A failover is one change of the state, so
+ * the cluster records it as an event.
+ * @param {Api["OperationView"][]} operations
+ */
+function endedWork(operations) {
+  const failovers = state.events.filter(({ kind }) => kind === "failed over");
+  const ended = operations.filter((operation) => operation.state !== "running").toReversed();
+  return [...ended.map(endedOperation), ...failovers.map(endedFailover)].sort((a, b) => b.begunAt - a.begunAt);
+}
 
 const endedTable = () =>
   table({
     name: "operations",
-    key: (/** @type {Api["OperationView"]} */ operation) => operation.id,
+    key: (/** @type {Ended} */ row) => row.key,
     empty: () => "No operation has ended yet.",
     columns: [
-      ["Operation", titleOf, (it) => [titleOf(it), it.failure && hint(sentence(it.failure.message))]],
-      ["Result", (it) => it.state, (it) => badge(it.state)],
-      ["By", (it) => withHostNames(it.by)],
-      ["Begun", (it) => it.begun_at, (it) => moment(it.begun_at)],
-      ["Took", (it) => (it.ended_at ?? 0) - it.begun_at, (it) => duration((it.ended_at ?? 0) - it.begun_at)],
+      ["Operation", (row) => row.title, (row) => [row.title, row.note && hint(row.note)]],
+      ["Result", (row) => row.result, (row) => badge(row.result)],
+      ["By", (row) => row.by, (row) => clause(row.by)],
+      ["Begun", (row) => row.begunAt, (row) => moment(row.begunAt)],
+      ["Took", (row) => row.tookMs, (row) => (row.tookMs == null ? null : duration(row.tookMs))],
     ],
   });
 
-export const taskCount = () => knownTasks().length;
+export const runningCount = () => knownWork().length;
 
 /** @type {Page} */
-export function tasksPage(signal) {
+export function operationsPage(signal) {
   const transfers = isConfined()
     ? { value: [] }
     : resource(() => request("GET /v1/transfers"), signal, { follows: changesOf("transfers") });
   async function askAll() {
-    const asked = knownTasks()
-      .filter((task) => task.ask)
+    const asked = knownWork()
+      .filter((work) => work.ask)
       .slice(0, ASKED_MAX);
     return new Map(
       await Promise.all(
         asked.map(
-          async (task) =>
-            /** @type {const} */ ([keyOf(task), await task.ask?.().catch((error) => hint(error.message))]),
+          async (work) =>
+            /** @type {const} */ ([keyOf(work), await work.ask?.().catch((error) => hint(errorText(error)))]),
         ),
       ),
     );
@@ -161,18 +190,18 @@ export function tasksPage(signal) {
   const answers = resource(askAll, signal, { afterMs: () => PROGRESS_EVERY_MS });
   const recent = resource(() => loadOperations(false), signal, { on: /^state$/ });
   const ended = endedTable();
-  const silent = () => (transfers.value ?? []).filter((it) => it.silent).map((it) => hostName(it.node));
+  const silent = () => (transfers.value ?? []).filter((host) => host.silent).map((host) => hostName(host.node));
   const list = table({
-    name: "tasks",
+    name: "operations in progress",
     key: keyOf,
     empty: () => nothingYet("good", "Nothing is in progress."),
     columns: [
-      ["Task", (task) => task.title],
-      ["See", (task) => task.title, (task) => task.about],
+      ["Operation", (work) => work.title],
+      ["See", (work) => work.title, (work) => work.about],
       [
         "Progress",
-        (task) => task.title,
-        (task) => task.progress ?? answers.value?.get(keyOf(task)) ?? progress("in progress"),
+        (work) => work.title,
+        (work) => work.progress ?? answers.value?.get(keyOf(work)) ?? progress("in progress"),
       ],
       [
         "Actions",
@@ -185,18 +214,18 @@ export function tasksPage(signal) {
     ],
   });
   return () => [
-    header("Tasks", command("operation", "list")),
+    header("Operations", command("operation", "list")),
     card(
       "In progress",
       silent().length > 0 && h("p.banner.warn", `Transfers to ${silent().join(", ")} may be missing: no answer.`),
       list([
-        ...knownTasks(),
-        ...(transfers.value ?? []).flatMap((it) => it.transfers.map((queued) => transfer(it.node, queued))),
+        ...knownWork(),
+        ...(transfers.value ?? []).flatMap((host) => host.transfers.map((queued) => transfer(host.node, queued))),
       ]),
     ),
     card(
       "Recently",
-      loaded(recent, (all) => ended(all.filter(({ state }) => state !== "running").toReversed())),
+      loaded(recent, (all) => ended(endedWork(all))),
     ),
   ];
 }

@@ -1,0 +1,105 @@
+// The presets of protection for a VM or a policy, and the warnings where a preset cannot hold.
+//
+// A preset only fills in the fields of the section Protection. A change of these fields selects the matching preset.
+
+import { h } from "../../dom.js";
+import { icon } from "../../icons.js";
+import { preset } from "../../pickers/picker.js";
+import { replicaWarnings } from "../../pickers/resources.js";
+import { nightly } from "../../pickers/schedule.js";
+import { hostName, state } from "../../state.js";
+
+/** @typedef {import("./lists.js").Offers} Offers */
+
+/** Least number of voters of which one may fail. */
+const VOTERS_MIN = 3;
+
+/** @type {Record<string, { title: string, text: string, picture: import("../../icons.js").IconName, ha?: true, backup?: true }>} */
+const PRESETS = {
+  none: { title: "None", text: "The data is lost if its host is lost.", picture: "vm" },
+  backup: { title: "Nightly backup", text: "You can restore last night's data.", picture: "backup", backup: true },
+  ha: {
+    title: "Survives the loss of a host",
+    text: "Restarts by itself from a replica (HA).",
+    picture: "shield",
+    ha: true,
+  },
+  both: { title: "Both", text: "HA for lost hosts, backups for mistakes.", picture: "good", ha: true, backup: true },
+};
+
+const isDaily = (/** @type {Values} */ { every }) => !every || every.startsWith("daily");
+
+/** Returns the preset that fields amount to, if there is one. @param {Values} values */
+function presetOf(values) {
+  if ((!values.ha && Number(values.replicas) > 0) || (values.backup && !isDaily(values))) return undefined;
+  const matches = (/** @type {string} */ key) =>
+    Boolean(PRESETS[key].ha) === Boolean(values.ha) && Boolean(PRESETS[key].backup) === Boolean(values.backup);
+  return Object.keys(PRESETS).find(matches);
+}
+
+/** Describes the choice of a preset. @param {Values} values */
+export function presetCards(values) {
+  const cards = Object.entries(PRESETS).map(([key, { title, text, picture }]) =>
+    h(
+      "label",
+      h("input", { type: "radio", name: "preset", value: key, checked: key === presetOf(values) }),
+      h("strong", icon(picture), title),
+      h("span.hint", text),
+    ),
+  );
+  return h("fieldset.picker.wide", h("legend", "Protection"), h("div.options", cards));
+}
+
+/** Returns the number of replicas that an empty field means. @param {Values} values */
+export const usualReplicas = (values) => (values.ha ? "1" : "0");
+
+/** Keeps the presets and their fields in step after an input. @type {(form: HTMLFormElement, name: string, offers: Offers) => void} */
+export function followProtection(form, name, { targets }) {
+  const read = () => /** @type {Values} */ (Object.fromEntries(new FormData(form)));
+  const values = read();
+  if (name === "preset") {
+    const { ha, backup } = PRESETS[values.preset];
+    const target = backup ? values.backup || (targets[0] ?? "") : "";
+    preset(form, { ha: ha ? "on" : "", backup: target });
+    if (!ha || !Number(values.replicas)) preset(form, { replicas: "" });
+    if (target && !(values.backup && isDaily(values))) preset(form, { every: nightly() });
+  } else if (["ha", "backup", "every", "replicas"].includes(name)) {
+    for (const radio of form.querySelectorAll(/** @type {"input"} */ ("[name=preset]"))) {
+      radio.checked = radio.value === presetOf(values);
+    }
+  }
+  form.querySelector("[name=replicas]")?.setAttribute("placeholder", usualReplicas(read()));
+}
+
+/** Returns why the chosen preset cannot be saved, if it cannot. @param {Values} values */
+export function presetObstacle({ preset: chosen, backup }) {
+  if (!PRESETS[chosen]?.backup || backup) return undefined;
+  return "There is no backup target yet. Add one on the page Backups, or choose another protection.";
+}
+
+/**
+ * Returns the reasons why HA or replicas would not protect a VM.
+ * @param {Values} values
+ * @param {Offers} offers
+ * @param {string[]} pools Pools of its disk and its volumes.
+ */
+export function protectionWarnings(values, offers, pools) {
+  const replicas = Math.max(Number(values.replicas), Number(usualReplicas(values)));
+  const warnings = [...new Set(pools)].flatMap((pool) => replicaWarnings(offers.pools, pool, replicas));
+  if (!values.ha) return warnings;
+
+  const voters = state.cluster.value?.voters ?? VOTERS_MIN;
+  if (voters < VOTERS_MIN) warnings.push("HA needs three hosts, so that a majority is left after the loss of one.");
+  for (const device of values.device?.split(" ") ?? []) {
+    const owners = offers.devices.filter(({ name }) => name === device);
+    if (owners.length !== 1) continue;
+    warnings.push(`Only ${hostName(owners[0].node)} has the device ${device}, so HA cannot restart the VM elsewhere.`);
+  }
+  return warnings;
+}
+
+/** Describes the warnings about the protection in a form. @type {(values: Values, warnings: string[]) => Content} */
+export function protectionNotes(values, warnings) {
+  const all = [presetObstacle(values) ?? [], warnings].flat();
+  return all.length > 0 && h("p.banner.warn", all.join(" "));
+}
