@@ -22,6 +22,7 @@ pub mod guest;
 pub mod interrupt;
 pub mod mirror;
 pub mod pages;
+pub mod pictures;
 pub mod process;
 pub mod qemus;
 mod releases;

@@ -10,8 +10,8 @@ use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use xtask::{
-    ci, demo, dist, fuzz, grafana, guest, pages, process, qemus, scenarios, service, setup, sim,
-    site, tidy, workspace_root,
+    ci, demo, dist, fuzz, grafana, guest, pages, pictures, process, qemus, scenarios, service,
+    setup, sim, site, tidy, workspace_root,
 };
 
 #[derive(Parser)]
@@ -122,6 +122,12 @@ enum Task {
     Hosts,
     /// Check the JavaScript of the web dashboard with ESLint and tsc.
     Pages,
+    /// Take the pictures of the manual and the README from the dashboard of a real cluster. Needs root.
+    Pictures {
+        /// Use this build of blixard. Without it, a development build is made.
+        #[arg(long, value_name = "FILE")]
+        program: Option<PathBuf>,
+    },
     /// Build the manual as a site with search in target/site, and check its links.
     Site {
         /// Take the reference of the commands from this build of blixard. Without it, a development build is made.
@@ -195,6 +201,7 @@ fn main() -> ExitCode {
         Task::Backups => ci::run_only(&["backups"]),
         Task::Site { program } => site::run(program),
         Task::Pages => pages::run(),
+        Task::Pictures { program } => pictures::run(program),
         Task::Hardware => ci::run_only(&["hardware"]),
         Task::Replicas => ci::run_only(&["replicas"]),
         Task::Power => ci::run_only(&["power"]),

@@ -82,6 +82,8 @@ pub enum Tool {
     Chromium,
     /// `chromedriver`: lets tests control Chromium.
     Chromedriver,
+    /// `pngquant`: shrinks the pictures of the manual.
+    Pngquant,
     /// `ansible`: reads the inventory and reaches guests.
     Ansible,
     /// `age`: decrypts backups without Blixard.
@@ -322,6 +324,7 @@ impl Tool {
             Self::Curl => "curl",
             Self::Chromium => "chromium",
             Self::Chromedriver => "chromedriver",
+            Self::Pngquant => "pngquant",
             Self::Ansible => "ansible",
             Self::Age => "age",
             Self::Restic => "restic",
@@ -457,6 +460,7 @@ impl Tool {
             (Self::Mtools, _) => "mtools",
             (Self::Openssl, _) => "openssl",
             (Self::Curl, _) => "curl",
+            (Self::Pngquant, _) => "pngquant",
             (Self::Chromium, _) | (Self::Chromedriver, Arch) => "chromium",
             (Self::Chromedriver, Debian) => "chromium-driver",
             (Self::Chromedriver, Ubuntu | Alpine) => "chromium-chromedriver",

@@ -220,6 +220,34 @@ impl Chromium {
             &json!({ "cmd": command, "params": parameters }),
         )
     }
+
+    /// Sets the size of the window's content, in pixels.
+    ///
+    /// # Errors
+    /// With the driver's message.
+    pub fn resize(&self, width: u32, height: u32) -> Result<()> {
+        let screen =
+            json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
+        self.devtools("Emulation.setDeviceMetricsOverride", &screen)
+            .map(drop)
+    }
+
+    /// Returns a screenshot as PNG: of the element that a CSS selector names, or else of the window.
+    ///
+    /// # Errors
+    /// With the driver's message.
+    pub fn screenshot(&self, selector: Option<&str>) -> Result<Vec<u8>> {
+        let mut parameters = json!({});
+        if let Some(selector) = selector {
+            let element = format!("document.querySelector({})", json!(selector));
+            parameters["clip"] = self.evaluate(&format!(
+                "{{ ...{element}.getBoundingClientRect().toJSON(), scale: 1 }}"
+            ))?;
+        }
+        let answer = self.devtools("Page.captureScreenshot", &parameters)?;
+        let text = answer["data"].as_str().context("no picture")?;
+        Ok(data_encoding::BASE64.decode(text.as_bytes())?)
+    }
 }
 
 impl Drop for Chromium {
