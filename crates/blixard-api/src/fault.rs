@@ -133,15 +133,15 @@ pub struct FaultParts {
 pub fn next_step_for(code: ErrorCode) -> Option<&'static str> {
     Some(match code {
         ErrorCode::NeedsUpgrade => {
-            "a node runs an older release: `blixard cluster upgrade` shows how to upgrade it"
+            "a host runs an older release: `blixard cluster upgrade` shows how to upgrade it"
         }
         ErrorCode::VmNotFound => "`blixard vm list` shows the VMs",
         ErrorCode::ImageNotFound => "`blixard image list` shows the images",
         ErrorCode::NameTaken => "choose another name",
         ErrorCode::LimitReached => "delete those that are no longer needed",
-        ErrorCode::DoesNotFit => "`blixard vm explain NAME` shows what each node lacks",
+        ErrorCode::DoesNotFit => "`blixard vm explain NAME` shows what each host lacks",
         ErrorCode::NodeHasVms => {
-            "`blixard host drain HOST` or `blixard cluster leave --drain` moves them to other nodes"
+            "`blixard host drain HOST` or `blixard cluster leave --drain` migrates them to other hosts; if the host is dead, run `blixard vm recover --host HOST`"
         }
         ErrorCode::Unavailable => "`blixard host list` shows which hosts answer",
         ErrorCode::NoLeader => {
@@ -180,6 +180,12 @@ impl Fault {
         fault.with_texts(message.into(), next_step_for(code).map(Text::from))
     }
 
+    /// Creates a fault as [`Self::new`] does, from a message that mentions hosts.
+    #[doc(hidden)]
+    pub fn about_hosts(kind: FaultKind, message: Text) -> Self {
+        Self::from_text(kind, kind.general_code(), message)
+    }
+
     /// Adds the next step, and ends the message with that step.
     #[doc(hidden)]
     #[must_use]
@@ -214,7 +220,7 @@ impl Fault {
         match &self.parts {
             // The field `message` is public, so a program may have replaced that text alone.
             Some(parts) if parts.message.to_string() == self.message => parts.message.clone(),
-            _ => Text::from(self.message.as_str()),
+            _ => Text::from_released(&self.message),
         }
     }
 
@@ -227,7 +233,7 @@ impl Fault {
             .and_then(|parts| parts.next_step.as_ref())
         {
             Some(parts) if parts.to_string() == next_step => Some(parts.clone()),
-            _ => Some(Text::from(next_step)),
+            _ => Some(Text::from_released(next_step)),
         }
     }
 
@@ -319,11 +325,14 @@ impl From<ConsensusError> for Fault {
 
 impl From<RecoveryRefusal> for Fault {
     fn from(refusal: RecoveryRefusal) -> Self {
-        let kind = match refusal {
-            RecoveryRefusal::Unknown(_) => FaultKind::NotFound,
-            _ => FaultKind::Conflict,
+        let (kind, next_step) = match refusal {
+            RecoveryRefusal::Unknown(_) => (FaultKind::NotFound, "see `blixard host list`"),
+            _ => (
+                FaultKind::Conflict,
+                "`blixard cluster status --stale` shows which hosts answer",
+            ),
         };
-        Self::new(kind, refusal)
+        Self::new(kind, refusal).with_hint(next_step)
     }
 }
 

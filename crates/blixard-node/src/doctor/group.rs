@@ -32,8 +32,18 @@ pub(crate) struct Group {
 }
 
 impl Group {
+    fn majority(&self) -> usize {
+        self.voters / 2 + 1
+    }
+
+    /// Returns true if enough voters answer for the cluster to accept changes.
+    pub(super) fn has_majority(&self) -> bool {
+        self.reachable
+            .is_some_and(|reachable| reachable >= self.majority())
+    }
+
     pub(super) fn findings(&self) -> Vec<Finding> {
-        let majority = self.voters / 2 + 1;
+        let majority = self.majority();
         let advice = "start the missing voters: `blixard cluster status --stale` names them";
         let quorum = match self.reachable {
             None => Finding::failure(
@@ -78,7 +88,7 @@ impl Group {
         if behind.is_empty() && !self.lag.is_empty() {
             behind.push(Finding::ok(
                 "lag",
-                "the logs of all nodes are almost up to date",
+                "the logs of all hosts are almost up to date",
             ));
         }
         [quorum, elections].into_iter().chain(behind).collect()
@@ -134,7 +144,7 @@ pub(super) fn transfers(stuck: &[Transfer]) -> Vec<Finding> {
     if stuck.is_empty() {
         return vec![Finding::ok(
             "transfers",
-            "no transfer to this node is stuck",
+            "no transfer to this host is stuck",
         )];
     }
     stuck.iter().map(transfer_finding).collect()

@@ -53,7 +53,8 @@ impl Peer {
             )
     }
 
-    pub(super) fn finding(&self) -> Finding {
+    /// Judges the connection. `has_majority` is true if the cluster accepts changes.
+    pub(super) fn finding(&self, has_majority: bool) -> Finding {
         let node = self.node;
         if let Some(why) = &self.silent {
             let says = format!("node {node} does not answer: {why}");
@@ -61,9 +62,13 @@ impl Peer {
                 let advice = "allow UDP between the two hosts, in both directions";
                 return Finding::failure("peer", format!("{says}; its TCP port answers"), advice);
             }
-            let advice = format!(
-                "check that it runs; if it is lost for good, fail its VMs over, and then remove it: `blixard host remove {node}`"
-            );
+            // Without a majority, the cluster refuses both a failover and a removal.
+            let if_lost = if has_majority {
+                format!("`blixard vm recover --host {node}`, and then `blixard host remove {node}`")
+            } else {
+                "`blixard cluster recover --dry-run`".to_owned()
+            };
+            let advice = format!("check that the host runs; if it is lost for good, run {if_lost}");
             return if self.votes {
                 Finding::failure("peer", says, advice)
             } else {
@@ -107,7 +112,7 @@ impl Net {
     fn udp(&self) -> Finding {
         let direct = self.peers.iter().filter(|peer| peer.is_direct()).count();
         let of = format!(
-            "of {} other nodes, {direct} are reached directly",
+            "other hosts reached directly: {direct} of {}",
             self.peers.len()
         );
         let only_tcp = self
@@ -122,7 +127,7 @@ impl Net {
             (0, 1.., _) => Finding::failure(
                 "udp",
                 format!(
-                    "UDP is blocked: {only_tcp} nodes answer at their TCP ports, and none over UDP"
+                    "UDP is blocked: {only_tcp} hosts answer at their TCP ports, and none over UDP"
                 ),
                 advice,
             ),
@@ -138,10 +143,10 @@ impl Net {
             (0, 0, Some(true)) => Finding::ok("udp", format!("UDP to relays works; {of}")),
             (0, 0, None) if self.peers.is_empty() => Finding::ok(
                 "udp",
-                "UDP was not tested: there is no other node and no relay",
+                "UDP was not tested: there is no other host and no relay",
             ),
             (0, 0, None) => {
-                Finding::warning("udp", format!("no node answers over UDP: {of}"), advice)
+                Finding::warning("udp", format!("no host answers over UDP: {of}"), advice)
             }
         }
     }
@@ -161,7 +166,7 @@ impl Net {
             ),
             (_, true) => Finding::warning(
                 "nat",
-                "this host is behind a symmetric NAT: only nodes with a public address are reached directly",
+                "this host is behind a symmetric NAT: only hosts with a public address are reached directly",
                 format!(
                     "turn on UPnP or NAT-PMP in the router, or forward its UDP port {port} to this host"
                 ),
@@ -174,15 +179,15 @@ impl Net {
             ),
             (None, false) if !self.peers.iter().any(Peer::is_direct) => Finding::ok(
                 "nat",
-                "NAT was not tested: no other node is reached directly",
+                "NAT was not tested: no other host is reached directly",
             ),
             (None, false) if own.iter().all(|address| is_private(address.ip())) => Finding::ok(
                 "nat",
-                "other nodes see this host at its own address, which is not public: there is no NAT between them",
+                "other hosts see this host at its own address, which is not public: there is no NAT between them",
             ),
             (None, false) => Finding::ok(
                 "nat",
-                "other nodes see this host at its own address: there is no NAT",
+                "other hosts see this host at its own address: there is no NAT",
             ),
         }
     }
@@ -195,7 +200,7 @@ impl Net {
     fn port_mapping(&self) -> Finding {
         let says = match self.survey.mapping {
             PortMapping::Off => "off: enable_port_mapping is off".to_owned(),
-            PortMapping::Needless => "not needed: the node is behind no router".to_owned(),
+            PortMapping::Needless => "not needed: the host is behind no router".to_owned(),
             PortMapping::Refused => {
                 "none: no router opens a port with PCP, NAT-PMP or UPnP".to_owned()
             }
@@ -205,7 +210,7 @@ impl Net {
                 } else {
                     ", and is behind another NAT itself"
                 };
-                format!("the router has opened {outside} for this node, by {by}{note}")
+                format!("the router has opened {outside} for this host, by {by}{note}")
             }
         };
         Finding::ok("port mapping", says)
@@ -289,7 +294,7 @@ impl Net {
             return Some(Finding::ok(
                 "clock",
                 format!(
-                    "the clocks of {} other nodes agree with this one",
+                    "the clocks of the other hosts agree with this one ({} checked)",
                     known.len()
                 ),
             ));
@@ -318,7 +323,7 @@ impl Net {
             0..CLOCK_MS_REFUSED => Finding::warning("clock", says, advice),
             _ => Finding::failure(
                 "clock",
-                format!("{says}: other nodes refuse documents and tickets because of it"),
+                format!("{says}: other hosts refuse documents and tickets because of it"),
                 advice,
             ),
         })
@@ -428,13 +433,13 @@ mod tests {
 
     #[test]
     fn the_finding_of_a_peer_has_its_path_and_the_reason_for_it() {
-        assert_eq!(peer(2).finding().says, "node 2: lan, 0.3 ms");
+        assert_eq!(peer(2).finding(true).says, "node 2: lan, 0.3 ms");
         let relayed = Peer {
             path: PathKind::Relay,
             reason: Some("no direct address of it is known".into()),
             ..peer(2)
         };
-        let found = relayed.finding();
+        let found = relayed.finding(true);
         assert_eq!(
             (found.severity, found.says.as_str()),
             (
@@ -446,21 +451,28 @@ mod tests {
             lost_permille: Some(50),
             ..peer(2)
         }
-        .finding();
+        .finding(true);
         assert!(
             lossy.severity == Warning && lossy.says.contains("5% of the packets"),
             "{lossy:?}"
         );
-        assert_eq!(silent(2, false).finding().severity, Failure);
+        assert_eq!(silent(2, false).finding(true).severity, Failure);
         assert_eq!(
             Peer {
                 votes: false,
                 ..silent(2, false)
             }
-            .finding()
+            .finding(true)
             .severity,
             Warning
         );
+    }
+
+    #[test]
+    fn only_a_cluster_with_a_majority_is_told_to_remove_a_host() {
+        let advice = |has_majority| silent(2, false).finding(has_majority).advice.unwrap();
+        assert!(advice(true).ends_with("`blixard host remove 2`"));
+        assert!(advice(false).ends_with("`blixard cluster recover --dry-run`"));
     }
 
     #[test]
@@ -570,7 +582,7 @@ mod tests {
             (severity, says.as_str()),
             (
                 Fine,
-                "the router has opened 198.18.0.4:40123 for this node, by NAT-PMP"
+                "the router has opened 198.18.0.4:40123 for this host, by NAT-PMP"
             )
         );
         let (severity, says) = with_port("100.64.0.4:40123");

@@ -5,14 +5,14 @@ use blixard_core::{DeviceIds, DeviceName, NodeId, PciAddress, UsbPort};
 use clap::{ArgGroup, Args, Subcommand};
 
 use crate::support::connect::NodeAddress;
-use crate::support::hosts;
-use crate::support::listing;
 use crate::support::output::{self, Output, Table};
+use crate::support::{hosts, listing};
 
 /// Commands of `blixard device`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// Name a device of a host, so that a VM can get it. An existing name goes to the new device.
+    /// Name a device of a host, so that it can be passed through to a VM. If the name exists, it then refers to the new
+    /// device.
     #[command(after_help = "Examples:
   blixard device add zigbee --host attic --usb 10c4:ea60
   blixard device add disks --host rack --pci 03:00.0
@@ -49,7 +49,7 @@ pub(super) enum Verb {
         /// The names of the devices.
         #[arg(value_name = "DEVICE", required = true)]
         names: Vec<DeviceName>,
-        /// The host that has them.
+        /// The host that has the pools.
         #[arg(long, value_name = "HOST", value_parser = hosts::parse)]
         host: NodeId,
         #[command(flatten)]
@@ -64,10 +64,10 @@ pub(super) struct NewDevice {
     /// The name for the device.
     #[arg(value_name = "DEVICE")]
     name: DeviceName,
-    /// The host that has it.
+    /// The host that has the device.
     #[arg(long, value_name = "HOST", value_parser = hosts::parse)]
     host: NodeId,
-    /// Select the USB device with these ids of its vendor and product.
+    /// Select the USB device with this vendor id and product id.
     #[arg(long, value_name = "VENDOR:PRODUCT", group = "selection")]
     usb: Option<DeviceIds>,
     /// Select the USB device with this serial number.
@@ -117,7 +117,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
         } => {
             let remove = async |name: DeviceName| {
                 client.delete_device(host, &name).await?;
-                let text = format!("device {name} is removed from node {host}\n");
+                let text = format!("device {name} is removed from {}\n", hosts::mention(host));
                 output.show(&name, |_| text, |_| vec![&name])
             };
             listing::for_each(names, remove).await
@@ -138,14 +138,14 @@ async fn add(client: &Client, device: NewDevice) -> anyhow::Result<()> {
     if let Some(problem) = &view.problem {
         output::note(&format!(
             "warning: no guest can get it yet: {}",
-            output::clean(problem)
+            output::sentence(problem)
         ));
     }
 
     let selection = output::clean(&selection_of(&view));
     let text = format!(
-        "device {name} is {selection} of node {}. Give it to a VM: `--device {name}`\n",
-        device.host
+        "device {name} is {selection} of {}. Give it to a VM: `--device {name}`\n",
+        hosts::mention(device.host)
     );
     device.output.show(&view, |_| text, |_| vec![name])
 }
@@ -169,7 +169,7 @@ fn table(views: &[DeviceView]) -> Table {
             &hosts::name(view.definition.node),
             &selection_of(view),
             &output::list(&view.vm),
-            &view.problem.as_deref().unwrap_or("ok"),
+            &output::sentence(view.problem.as_deref().unwrap_or("ok")),
         ]);
     }
     table
@@ -218,7 +218,7 @@ fn found_table(devices: &[FoundDeviceView]) -> String {
     }
     let mut text = table.render();
     for (number, obstacle) in (1..).zip(obstacles) {
-        text += &format!("({number}) {}\n", output::clean(obstacle));
+        text += &format!("({number}) {}\n", output::sentence(obstacle));
     }
     text
 }

@@ -27,19 +27,19 @@ pub(super) struct Doctor {
     /// Check every host.
     #[arg(long)]
     all: bool,
-    /// Prove this host with a tiny guest: boot it, take a snapshot, suspend and resume it, try the router, and remove it
-    /// all. It needs no node, and does not disturb one.
+    /// Test this host with a tiny guest: boot it, take a snapshot, suspend and resume it, try the router, and clean up.
+    /// The test does not need `blixard node` to run, and does not disturb it.
     #[arg(long, conflicts_with_all = ["node", "all", "bundle"])]
     test: bool,
     /// Write a tar archive for a bug report: the findings, the settings, the cluster, its hosts and the last events. It
     /// contains names and addresses, but no keys, secrets, tickets or contents of documents.
     #[arg(long, value_name = "FILE")]
     bundle: Option<PathBuf>,
-    /// The data directory of this host's node. Used when no node answers and the configuration does not name the right
-    /// one.
+    /// The data directory of this host. Used when no host answers and the configuration does not name the right
+    /// directory.
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// The configuration file of this host's node. [default: /etc/blixard/blixard.toml, if it exists]
+    /// The configuration file of this host. [default: /etc/blixard/blixard.toml, if it exists]
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     #[command(flatten)]
@@ -156,7 +156,7 @@ fn text(checkups: &[Checkup]) -> String {
         if let Some(node) = node
             && checkups.len() > 1
         {
-            text += &format!("node {node}\n");
+            text += &format!("{}\n", hosts::mention(node));
         }
         let mut findings: Vec<&Finding> = findings.iter().collect();
         findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
@@ -170,13 +170,13 @@ fn text(checkups: &[Checkup]) -> String {
             let word = severity.word();
             let blanks = " ".repeat(8 - word.len().min(7));
             text += &format!(
-                "{}{blanks} {about:<10} {}\n",
+                "{}{blanks} {about:<13} {}\n",
                 output::state(word),
-                hosts::in_text(&output::clean(says))
+                output::sentence(says)
             );
             if let Some(advice) = advice {
-                let advice = hosts::in_text(&output::clean(advice));
-                text += &format!("{:20}to do: {advice}\n", "");
+                let advice = output::sentence(advice);
+                text += &format!("{:23}to do: {advice}\n", "");
             }
         }
     }
@@ -204,9 +204,9 @@ mod tests {
         assert_eq!(code(&found(&[&fine, &slow])), 1);
         let all = found(&[&fine, &slow, &full]);
         assert_eq!(code(&all), 2);
-        let expected = "failure  space      the disk is full\n                    to do: free some\n\
-                        warning  disk       it is slow\n                    to do: use a faster one\n\
-                        ok       kvm        KVM runs guests\n";
+        let expected = "failure  space         the disk is full\n                       to do: free some\n\
+                        warning  disk          it is slow\n                       to do: use a faster one\n\
+                        ok       kvm           KVM runs guests\n";
         assert_eq!(text(&all), expected);
     }
 
@@ -220,8 +220,7 @@ mod tests {
             findings: vec![finding],
         };
 
-        let expected =
-            "failure  peers      rack does not answer\n                    to do: start rack\n";
+        let expected = "failure  peers         rack does not answer\n                       to do: start rack\n";
         assert_eq!(text(&[checkup]), expected);
     }
 }

@@ -11,9 +11,8 @@ use super::operation::follow::{Followed, Follower};
 use super::operation::released::{self, ReleasedWork};
 use crate::failure::{Exit, Failure};
 use crate::support::confirmation::Confirmation;
-use crate::support::hosts;
 use crate::support::output::{self, Output, Table};
-use crate::support::values;
+use crate::support::{hosts, values};
 
 /// Node of a command.
 #[derive(Debug, Args)]
@@ -30,7 +29,7 @@ pub(super) struct OfNode {
 pub(super) struct Drain {
     #[command(flatten)]
     host: OfNode,
-    /// Shut down the guests that cannot move live, and boot them on their new hosts.
+    /// Shut down the guests that cannot migrate live, and boot them on their new hosts.
     #[arg(long)]
     cold: bool,
     /// Show the plan. Change nothing.
@@ -47,7 +46,7 @@ pub(super) struct Rebalance {
     /// Show the plan. Change nothing.
     #[arg(long)]
     dry_run: bool,
-    /// Wait this long between two moves.
+    /// Wait this long between two migrations.
     #[arg(long, value_name = "TIME", default_value = "5s", value_parser = values::duration)]
     pace: Duration,
     /// Return as soon as the rebalancing has begun, and print its operation.
@@ -64,7 +63,8 @@ impl OfNode {
         let node = self.node;
         client.cordon(node, &PutCordon::default()).await?;
         let text = format!(
-            "node {node} gets no more VMs and replicas, until `blixard host uncordon {}`\n",
+            "{} gets no more VMs and replicas, until `blixard host uncordon {}`\n",
+            hosts::mention(node),
             hosts::name(node)
         );
         self.output.show(
@@ -77,8 +77,10 @@ impl OfNode {
     pub(super) async fn uncordon(self, client: &Client) -> anyhow::Result<()> {
         let node = self.node;
         client.uncordon(node).await?;
-        let text =
-            format!("node {node} gets VMs again; `blixard cluster rebalance` moves some there\n");
+        let text = format!(
+            "{} accepts VMs again; `blixard cluster rebalance` migrates some there\n",
+            hosts::mention(node)
+        );
         self.output.show(
             &serde_json::json!({ "uncordoned": node }),
             |_| text,
@@ -110,10 +112,11 @@ fn drain_text(node: NodeId, view: &DrainView) -> String {
         return table(&view.moves);
     }
     if !view.is_draining {
-        return format!("node {node} has nothing to move\n");
+        return format!("{} has nothing to move\n", hosts::mention(node));
     }
     format!(
-        "node {node} is empty, and gets no VMs until `blixard host uncordon {}`\n",
+        "{} is empty, and gets no VMs until `blixard host uncordon {}`\n",
+        hosts::mention(node),
         hosts::name(node)
     )
 }
@@ -143,7 +146,11 @@ pub(super) async fn drain(
     let view = follower.client().drain_plan(node, allows_cold).await?;
     if view.is_draining && !view.moves.is_empty() {
         output::note(table(&view.moves).trim_end());
-        let message = format!("node {node} still has {}", output::list(names(&view.moves)));
+        let message = format!(
+            "{} still has {}",
+            hosts::mention(node),
+            output::list(names(&view.moves))
+        );
         let failure = Failure::new(Exit::WaitFailed, message).code(ErrorCode::Conflict);
         bail!(failure.next_step(format!(
             "remove the reasons above, and run `blixard host drain {}` again",
@@ -160,7 +167,7 @@ impl Rebalance {
     pub(super) async fn run(self, client: &Client) -> anyhow::Result<()> {
         let plan = client.rebalancing().await?;
         if plan.is_empty() {
-            let text = "no move would improve the balance\n".to_owned();
+            let text = "no migration would improve the balance\n".to_owned();
             return self.output.show(&plan, |_| text, |plan| names(plan));
         }
         if self.dry_run {
@@ -175,7 +182,7 @@ impl Rebalance {
             .filter_map(|migration| migration.name.parse().ok())
             .collect();
         if !vms.is_empty() {
-            self.confirmation.ask("Move them?").await?;
+            self.confirmation.ask("Migrate these VMs?").await?;
         }
         let mut request = BeginRebalance::default();
         request.pace_ms = Some(u64::try_from(self.pace.as_millis()).unwrap_or(u64::MAX));
@@ -232,7 +239,7 @@ fn table(migrations: &[PlannedMigration]) -> String {
             &hosts::name(migration.from),
             &to,
             &mode.unwrap_or_default(),
-            &reasons.join(", but "),
+            &output::sentence(reasons.join(", but ")),
         ]);
     }
     table.render()

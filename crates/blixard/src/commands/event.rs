@@ -34,7 +34,7 @@ pub(super) struct Events {
     /// Show only events of this host, or those that happened on it.
     #[arg(long = "host", alias = "node", value_name = "HOST", value_parser = hosts::parse)]
     node: Option<NodeId>,
-    /// Show the last COUNT events. The cluster keeps about a thousand.
+    /// Show the last N events. The cluster keeps about a thousand.
     #[arg(short = 'n', long = "last", value_name = "N", default_value_t = 50)]
     last: usize,
     #[command(flatten)]
@@ -118,18 +118,17 @@ async fn watch(
         };
         let since = *silent_since.get_or_insert_with(|| {
             output::note(&format!(
-                "lost the stream of events ({}); trying another node",
+                "lost the stream of events ({}); trying another host",
                 output::clean(&why)
             ));
             tokio::time::Instant::now()
         });
         if since.elapsed() >= RETRY_TIMEOUT {
             let message = format!(
-                "no node has sent events for {} s: {why}",
+                "no host has sent events for {} s: {why}",
                 RETRY_TIMEOUT.as_secs()
             );
-            let next_step =
-                "check that the nodes run; `blixard cluster status --stale` asks without a leader";
+            let next_step = "check that the hosts are up; `blixard cluster status --stale` asks without a leader";
             return Err(Failure::new(Exit::Unreachable, message)
                 .next_step(next_step)
                 .into());
@@ -149,9 +148,9 @@ fn time(event: &EventView) -> String {
 
 /// Formats the event, and names its cause if that is a client.
 fn text(event: &EventView) -> String {
-    let sentence = match (&event.parts, hosts::shown_directory()) {
-        (Some(parts), Some(directory)) => parts.with_names(|node| directory.name(node)),
-        _ => event.text.clone(),
+    let sentence = match &event.parts {
+        Some(parts) => output::for_people(parts),
+        None => output::sentence(&event.text),
     };
     if event.by.starts_with("node ") || event.by == "nobody" {
         sentence
@@ -164,7 +163,7 @@ fn text(event: &EventView) -> String {
 fn line(event: &EventView) -> String {
     let time = time(event);
     let kind = output::clean(&event.kind);
-    let text = hosts::in_text(&output::clean(&text(event)));
+    let text = output::clean(&text(event));
     format!("{time:TIME_WIDTH$}  {kind:KIND_WIDTH$}  {text}\n")
 }
 

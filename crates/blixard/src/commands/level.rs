@@ -4,7 +4,7 @@ use blixard_api::{ClusterView, LevelView, NodeState, NodeView};
 use blixard_core::{FeatureLevel, LEVEL_LABEL, LevelObstacle, NodeId};
 use serde::Serialize;
 
-use crate::support::output;
+use crate::support::{hosts, output};
 
 /// Most nodes that the text names for one reason. JSON has all of them.
 const NAMED_MAX: usize = 10;
@@ -91,14 +91,16 @@ impl LevelStatus {
                 .iter()
                 .filter(|hold| hold.reason == reason)
                 .collect();
-            let named = output::list(nodes.iter().take(NAMED_MAX).map(|hold| hold.node));
+            let named = output::list(
+                nodes
+                    .iter()
+                    .take(NAMED_MAX)
+                    .map(|hold| hosts::mention(hold.node)),
+            );
             match nodes.len() {
                 0 => None,
-                1..=NAMED_MAX => Some(format!("node {named} ({text})")),
-                count => Some(format!(
-                    "node {named} and {} more ({text})",
-                    count - NAMED_MAX
-                )),
+                1..=NAMED_MAX => Some(format!("{named} ({text})")),
+                count => Some(format!("{named} and {} more ({text})", count - NAMED_MAX)),
             }
         });
         format!(
@@ -117,13 +119,13 @@ impl LevelStatus {
             .any(|hold| hold.reason == Reason::Label);
         if is_held_by_label {
             return Some(format!(
-                "Nodes can return to their old version until the feature level rises to {next}.\n\
-                 To let it rise, remove the label {LEVEL_LABEL} and restart its node.\n"
+                "Hosts can return to their old version until the feature level rises to {next}.\n\
+                 To let it rise, remove the label {LEVEL_LABEL} and restart Blixard on that host.\n"
             ));
         }
         Some(format!(
-            "After the last node, the feature level rises to {next}, and no node can go back.\n\
-             To postpone that, start one node with the label {LEVEL_LABEL}={level}.\n"
+            "After the last host, the feature level rises to {next}, and no host can go back.\n\
+             To postpone that, start one host with the label {LEVEL_LABEL}={level}.\n"
         ))
     }
 }

@@ -12,9 +12,8 @@ use clap::Subcommand;
 use super::doctor;
 use super::peer::{milliseconds, path_name};
 use crate::support::connect::NodeAddress;
-use crate::support::hosts;
-use crate::support::listing;
 use crate::support::output::{self, Output, Table};
+use crate::support::{hosts, listing};
 
 /// Commands of `blixard net`.
 #[derive(Debug, Subcommand)]
@@ -22,7 +21,7 @@ pub(super) enum Verb {
     /// Check the network from a host: UDP, NAT, IPv6, packet size and relays.
     #[command(after_help = "Examples:
   blixard net check
-  blixard net check --host 3            run the check on node 3
+  blixard net check --host 3            run the check on host 3
 
 Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for all commands.")]
     Check {
@@ -101,7 +100,7 @@ Exit codes: 0 if it can connect, 1 if not; others as for all commands.")]
         #[command(flatten)]
         output: Output,
     },
-    /// Join the private network of the guests with this host, until Ctrl-C. It asks sudo for a network device.
+    /// Connect this host to the guests' private network, until Ctrl-C. Uses sudo to create a network device.
     #[command(after_help = "Examples:
   blixard net connect
   curl http://web.internal
@@ -218,7 +217,12 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<ExitCod
                 .await?;
             output.show(
                 &host,
-                |host| format!("node {host} has a new router, if it needs one\n"),
+                |host| {
+                    format!(
+                        "{} has a new router, if it needs one\n",
+                        hosts::mention(host)
+                    )
+                },
                 |host| vec![*host],
             )?;
             Ok(ExitCode::SUCCESS)
@@ -298,7 +302,7 @@ fn vm_text(name: &VmName, address: Option<Ipv4Addr>, node: Option<NodeId>) -> St
         text += &format!(" at {address}");
     }
     if let Some(node) = node {
-        text += &format!(" on node {node}");
+        text += &format!(" on {}", hosts::mention(node));
     }
     text
 }
@@ -312,13 +316,13 @@ fn text(Explained { reach, path }: &Explained) -> String {
     table.row([&"to", &vm_text(&reach.to, reach.to_address, reach.to_node)]);
     for (name, value) in [("path", path), ("next", &reach.advice)] {
         if let Some(value) = value {
-            table.row([&name, value]);
+            table.row([&name, &output::sentence(value)]);
         }
     }
     format!(
         "{}: {}\n{}",
         if reach.is_allowed { "yes" } else { "no" },
-        output::clean(&reach.reason),
+        output::sentence(&reach.reason),
         table.render()
     )
 }

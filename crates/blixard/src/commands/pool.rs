@@ -6,14 +6,13 @@ use clap::Subcommand;
 
 use crate::support::confirmation::Confirmation;
 use crate::support::connect::NodeAddress;
-use crate::support::hosts;
-use crate::support::listing;
 use crate::support::output::{self, Output, Table};
+use crate::support::{hosts, listing};
 
 /// Commands of `blixard pool`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// Add a folder of a host as a pool. Pools of one name on several hosts take each other's replicas.
+    /// Add a folder of a host as a pool. A replica is stored in the pool of the same name on another host.
     #[command(after_help = "Examples:
   blixard pool add fast /mnt/nvme/blixard --host rack
   blixard vm create db --image debian --pool fast")]
@@ -24,7 +23,7 @@ pub(super) enum Verb {
         /// The folder on the host. Its file system must be mounted.
         #[arg(value_name = "FOLDER")]
         path: String,
-        /// Take the disks that another cluster has left in the folder. That cluster must no longer use them.
+        /// Adopt the disks that another cluster has left in the folder. That cluster must no longer use them.
         #[arg(long)]
         adopt: bool,
         /// The host that has the folder.
@@ -38,7 +37,7 @@ pub(super) enum Verb {
   blixard pool list
   blixard pool list --host rack")]
     List {
-        /// List only those of this host.
+        /// List only the pools of this host.
         #[arg(long, value_name = "HOST", value_parser = hosts::parse)]
         host: Option<NodeId>,
         #[command(flatten)]
@@ -64,7 +63,7 @@ pub(super) enum Verb {
         /// The names of the pools.
         #[arg(value_name = "POOL", required = true)]
         names: Vec<PoolName>,
-        /// The host that has them.
+        /// The host that has the pools.
         #[arg(long, value_name = "HOST", value_parser = hosts::parse)]
         host: NodeId,
         /// Remove a pool that still has disks, because its file system is gone for good.
@@ -127,7 +126,10 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
                     confirmation.ask(&question).await?;
                 }
                 client.delete_pool(host, &name, force).await?;
-                let text = format!("pool {name} is removed from node {host}; its folder stays\n");
+                let text = format!(
+                    "pool {name} is removed from {}; its folder stays\n",
+                    hosts::mention(host)
+                );
                 output.show(&name, |_| text, |_| vec![&name])
             };
             listing::for_each(names, remove).await
@@ -146,13 +148,14 @@ async fn add(
     let view = client.put_pool(host, name, request).await?;
     let view = view.ok_or_else(|| POOLS.missing(name.as_str()))?;
     if let Some(warning) = &view.warning {
-        output::note(&format!("warning: {}", output::clean(warning)));
+        output::note(&format!("warning: {}", output::sentence(warning)));
     }
 
     let size = output::mebibytes(view.size_mib);
     let found = view.found.as_ref().map(describe_found).unwrap_or_default();
     let text = format!(
-        "node {host} has pool {name} with {size}. Put a disk into it: `--pool {name}`\n{found}"
+        "{} has pool {name} with {size}. Put a disk into it: `--pool {name}`\n{found}",
+        hosts::mention(host)
     );
     output.show(&view, |_| text, |_| vec![name])
 }
@@ -173,8 +176,9 @@ fn describe_found(found: &blixard_api::FoundDisks) -> String {
     }
     for node in &found.hosts {
         text += &format!(
-            "Note: node {node} has a pool in this folder. If that host is gone for good, remove it, and \
-             run this command again.\n"
+            "Note: {} has a pool in this folder. If that host is gone for good, remove it, and \
+             run this command again.\n",
+            hosts::mention(node)
         );
     }
     text
@@ -186,7 +190,7 @@ fn table(views: &[PoolView]) -> Table {
         let [reserved, allocatable] =
             [view.reserved_mib, view.allocatable_mib].map(output::mebibytes);
         let state = match &view.problem {
-            Some(problem) => format!("unavailable: {problem}"),
+            Some(problem) => format!("unavailable: {}", output::sentence(problem)),
             None => "ok".to_owned(),
         };
         table.row([
@@ -205,7 +209,7 @@ fn table(views: &[PoolView]) -> Table {
 /// Describes the pool of a disk, with the copies that are not there yet.
 pub(super) fn disk_text(view: &DiskPoolView) -> String {
     let mut parts = vec![view.name.to_string()];
-    parts.extend(view.problem.clone());
+    parts.extend(view.problem.as_ref().map(output::sentence));
     parts.extend(view.moves.iter().map(move_text));
     parts.join("; ")
 }
@@ -216,7 +220,7 @@ fn move_text(view: &PoolMoveView) -> String {
         None => "a removed pool",
     };
     let progress = match (&view.failure, view.percent) {
-        (Some(failure), _) => failure.clone(),
+        (Some(failure), _) => output::sentence(failure),
         (None, Some(percent)) => format!("{percent} % moved"),
         (None, None) => "waiting".to_owned(),
     };

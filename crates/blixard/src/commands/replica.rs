@@ -1,7 +1,7 @@
 //! Shows replicas, and fails over to them: the parts that VMs and volumes share.
 
 use blixard_api::{Client, CopyView, FailOver, FailoverView, ReplicaView};
-use blixard_core::{GroupName, NodeId};
+use blixard_core::{GroupName, NodeId, Replica};
 use clap::Args;
 
 use crate::support::confirmation::Confirmation;
@@ -11,7 +11,7 @@ use crate::support::output::{self, Table};
 /// Arguments of a failover.
 #[derive(Debug, Clone, Copy, Args)]
 pub(super) struct FailoverArgs {
-    /// Use the replica of this host. Default: the newest one whose host has room.
+    /// Use the replica of this host. Default: the newest replica whose host has enough resources.
     #[arg(long, value_name = "HOST", value_parser = hosts::parse)]
     to: Option<NodeId>,
     #[command(flatten)]
@@ -32,7 +32,10 @@ impl FailoverArgs {
         // A host that neither answers nor is fenced may still run the guest.
         let warning = match plan.from {
             Some(node) if !plan.from_answers && !plan.is_fenced && group.vm().is_some() => {
-                format!(" If node {node} is still on, {group} runs twice.")
+                format!(
+                    " If {} is still on, {group} runs twice.",
+                    hosts::mention(node)
+                )
             }
             _ => String::new(),
         };
@@ -53,15 +56,24 @@ fn loss(group: &GroupName, failover: &FailoverView) -> String {
     let age = output::age(failover.point_at);
     let snapshots = &failover.lacking_snapshots;
     let mut text = if !failover.is_current {
-        format!("The replica on node {to} lacks what {group} has written in the last {age}.")
+        format!(
+            "The replica on {} lacks what {group} has written in the last {age}.",
+            hosts::mention(to)
+        )
     } else if failover.loses_memory || !snapshots.is_empty() {
-        format!("The replica on node {to} has all writes of {group}.")
+        format!(
+            "The replica on {} has all writes of {group}.",
+            hosts::mention(to)
+        )
     } else {
-        format!("The replica on node {to} has all data of {group}.")
+        format!(
+            "The replica on {} has all data of {group}.",
+            hosts::mention(to)
+        )
     };
     if !snapshots.is_empty() {
         let fate = match failover.from {
-            Some(node) => format!("which only node {node} can bring back"),
+            Some(node) => format!("which only {} can bring back", hosts::mention(node)),
             None => "which are lost".to_owned(),
         };
         text += &format!(
@@ -75,15 +87,23 @@ fn loss(group: &GroupName, failover: &FailoverView) -> String {
     text
 }
 
+/// Returns the word that users read for a state. `Display` gives the value that metrics use, which cannot change.
+fn state_text(state: Replica) -> String {
+    if state == Replica::Whole {
+        return "in sync".to_owned();
+    }
+    state.to_string()
+}
+
 /// Describes the replicas that the state knows in one line.
 pub(super) fn copies_text(copies: &[CopyView], wanted: u8) -> String {
     let mut parts: Vec<String> = copies
         .iter()
-        .map(|copy| format!("node {} {}", copy.node, copy.state))
+        .map(|copy| format!("{} {}", hosts::mention(copy.node), state_text(copy.state)))
         .collect();
     let lacking = usize::from(wanted).saturating_sub(copies.len());
     if lacking > 0 {
-        parts.push(format!("{lacking} without a node"));
+        parts.push(format!("{lacking} without a host"));
     }
     parts.join(", ")
 }
@@ -91,7 +111,11 @@ pub(super) fn copies_text(copies: &[CopyView], wanted: u8) -> String {
 /// Adds a row for each replica.
 pub(super) fn add_rows(table: &mut Table, replicas: &[ReplicaView]) {
     for replica in replicas {
-        let mut parts = vec![format!("node {}: {}", replica.node, replica.state)];
+        let mut parts = vec![format!(
+            "{}: {}",
+            hosts::mention(replica.node),
+            state_text(replica.state)
+        )];
         match (replica.age_ms, replica.bytes_at_risk) {
             (Some(0), Some(0)) if replica.lacking_snapshots > 0 => {
                 parts.push("has all writes".to_owned());
@@ -114,7 +138,7 @@ pub(super) fn add_rows(table: &mut Table, replicas: &[ReplicaView]) {
                 output::bytes(replica.bytes_total)
             ));
         }
-        parts.extend(replica.delay.clone());
+        parts.extend(replica.delay.as_ref().map(output::sentence));
         table.row([&"replica", &parts.join(", ")]);
     }
 }

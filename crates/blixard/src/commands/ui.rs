@@ -32,7 +32,7 @@ pub(super) struct Ui {
     /// Only print the link, and do not open a browser.
     #[arg(long)]
     no_open: bool,
-    /// Print a link to the dashboard that this host serves with its setting ui.listen, and end.
+    /// Print a link to the dashboard that this host serves with its setting ui.listen, and exit.
     #[arg(long = "host", alias = "node", value_name = "HOST", conflicts_with = "listen", value_parser = hosts::parse)]
     node: Option<NodeId>,
 }
@@ -53,7 +53,7 @@ async fn print_link(client: &Client, node: NodeId) -> anyhow::Result<()> {
     if let Some(fingerprint) = &view.fingerprint {
         let fingerprint = output::clean(fingerprint);
         output::note(&format!(
-            "Browsers warn of the node's certificate. Accept it if its SHA-256 is\n  {fingerprint}"
+            "Browsers warn of the host's certificate. Accept it if its SHA-256 is\n  {fingerprint}"
         ));
     }
     output::note(&format!(

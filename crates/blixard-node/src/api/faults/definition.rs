@@ -2,7 +2,7 @@
 
 use blixard_api::first_boot::FirstBootError;
 use blixard_api::{Fault, FaultKind, VmBatch};
-use blixard_core::{NodeId, VmId, VmName, VolumeName};
+use blixard_core::{NodeId, VmId, VmName, VolumeName, text};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum DefinitionFault {
@@ -80,14 +80,16 @@ impl From<DefinitionFault> for Fault {
                 Self::invalid_field("steps", problem).then("send the second in another batch")
             }
             DefinitionFault::UpdateNodeIsSilent { node, vm } => {
-                let problem =
-                    format!("node {node} has the root disk of VM {vm}, and does not answer");
-                Self::new(FaultKind::Unavailable, problem)
-                    .then("start that node, or fail the VM over")
+                let problem = text!(
+                    "{node} has the root disk of VM {vm}, and does not answer",
+                    node
+                );
+                Self::about_hosts(FaultKind::Unavailable, problem)
+                    .then("start that host, or fail the VM over")
             }
             DefinitionFault::UpdateContinues(vm) => {
                 let problem = format!(
-                    "the update of VM {vm} continues, and ends when its node has removed the old \
+                    "the update of VM {vm} continues, and ends when its host has removed the old \
                      root disk"
                 );
                 let next_step = format!("see `blixard vm show {vm}`");

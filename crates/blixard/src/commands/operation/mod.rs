@@ -20,16 +20,16 @@ use follow::Follower;
 /// Commands of `blixard operation`.
 #[derive(Debug, Subcommand)]
 pub(super) enum Verb {
-    /// List the operations that run, and the last ones that have ended.
+    /// List running and recently finished operations.
     #[command(after_help = "Examples:
   blixard operation list
   blixard operation list --vm db
   blixard operation list --running -o name")]
     List {
-        /// List only those of this VM.
+        /// List only the operations of this VM.
         #[arg(long, value_name = "NAME")]
         vm: Option<VmName>,
-        /// List only those that have not ended.
+        /// List only the operations that have not finished.
         #[arg(long)]
         running: bool,
         /// List at most this many.
@@ -49,11 +49,11 @@ pub(super) enum Verb {
     Wait {
         #[command(flatten)]
         operation: Named,
-        /// Wait at most this long, then end with exit code 9. The operation continues after that.
+        /// Wait at most this long, then exit with code 9. The operation continues after that.
         #[arg(long, value_name = "TIME", value_parser = values::duration)]
         wait: Option<Duration>,
     },
-    /// Cancel an operation. A restore can be cancelled until it writes to the disk.
+    /// Cancel an operation. Below feature level 5, a restore can be cancelled only until it writes to the disk.
     #[command(after_help = "Examples:
   blixard operation cancel 6a1f0c9d2e4b8a37")]
     Cancel(Named),
@@ -112,7 +112,7 @@ async fn follow_to_end(
 }
 
 fn sentence(view: &OperationView, end: &str) -> String {
-    format!("the {} {end}\n", output::clean(&view.description))
+    format!("the {} {end}\n", output::sentence(&view.description))
 }
 
 fn duration_text(view: &OperationView) -> String {
@@ -132,10 +132,10 @@ fn table(operations: &[OperationView]) -> String {
         table.row([
             &view.id,
             &view.state,
-            &view.by,
+            &output::sentence(&view.by),
             &output::age(view.begun_at),
             &duration_text(view),
-            &text,
+            &output::sentence(text),
         ]);
     }
     table.render()
@@ -144,34 +144,34 @@ fn table(operations: &[OperationView]) -> String {
 fn details(view: &OperationView) -> String {
     let mut table = Table::of_pairs();
     table.row([&"id", &view.id]);
-    table.row([&"operation", &view.description]);
+    table.row([&"operation", &output::sentence(&view.description)]);
     if let Some(parent) = view.parent {
         table.row([&"part of", &parent]);
     }
     table.row([&"state", &view.state]);
-    table.row([&"by", &view.by]);
+    table.row([&"by", &output::sentence(&view.by)]);
     table.row([&"begun", &format!("{} ago", output::age(view.begun_at))]);
     table.row([&"took", &duration_text(view)]);
     for part in &view.finished_parts {
-        table.row([&"done", part]);
+        table.row([&"done", &output::sentence(part)]);
     }
 
     if let Some(progress) = &view.progress {
-        table.row([&"step", &progress.step]);
+        table.row([&"step", &output::sentence(&progress.step)]);
         if progress.bytes_total > 0 {
             let done = output::bytes(progress.bytes_done);
             let total = output::bytes(progress.bytes_total);
             table.row([&"progress", &format!("{done} of {total}")]);
         }
         if let Some(warning) = &progress.warning {
-            table.row([&"warning", warning]);
+            table.row([&"warning", &output::sentence(warning)]);
         }
         if let Some(obstacle) = &progress.obstacle {
-            table.row([&"obstacle", obstacle]);
+            table.row([&"obstacle", &output::sentence(obstacle)]);
         }
     }
     if let Some(failure) = &view.failure {
-        table.row([&"reason", &failure.message]);
+        table.row([&"reason", &output::sentence(&failure.message)]);
     }
     table.render()
 }

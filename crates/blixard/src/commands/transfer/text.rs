@@ -38,7 +38,7 @@ fn why(queued: &QueuedView) -> String {
 }
 
 fn state_reason(queued: &QueuedView) -> String {
-    let failure = queued.failed().unwrap_or_default();
+    let failure = output::sentence(queued.failed().unwrap_or_default());
     match (queued.state, queued.retry_in_ms) {
         (QueuedState::Failed, Some(ms)) => format!("{failure} (retry in {})", output::span(ms)),
         (QueuedState::Failed, None) => format!("{failure} (no retry until it is resumed)"),
@@ -76,8 +76,8 @@ pub(crate) fn table(views: &[NodeTransfersView]) -> Table {
             };
             let from = match (is_running, queued.sources) {
                 (false, _) => String::new(),
-                (true, 1) => "1 node".to_owned(),
-                (true, sources) => format!("{sources} nodes"),
+                (true, 1) => "1 host".to_owned(),
+                (true, sources) => format!("{sources} hosts"),
             };
             table.row([
                 &hosts::name(view.node),
@@ -105,7 +105,7 @@ pub(crate) fn table(views: &[NodeTransfersView]) -> Table {
                 &"",
                 &"",
                 &"",
-                silent,
+                &output::sentence(silent),
             ]);
         }
     }
@@ -127,7 +127,7 @@ pub(super) fn stats(views: &[NodeTransfersView]) -> String {
                 &"",
                 &"",
                 &"",
-                silent,
+                &output::sentence(silent),
             ]);
             continue;
         }
@@ -262,7 +262,7 @@ pub(super) mod tests {
             .collect();
         assert_eq!(
             rows[1],
-            "1 big copy running 1 MiB 9 MiB 3 MiB 2 MiB/s 4s 1 node -"
+            "1 big copy running 1 MiB 9 MiB 3 MiB 2 MiB/s 4s 1 host -"
         );
         assert_eq!(rows[2], "3 - - unknown - - - - - - it is down");
         assert_eq!(queues(&views[1..2]), "no transfers\n");

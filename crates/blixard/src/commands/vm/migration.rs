@@ -30,19 +30,19 @@ const BOOT_LIMIT: Limit = Limit {
 pub(in crate::commands) struct MigrateArgs {
     #[command(flatten)]
     vm: Named,
-    /// Move it to this host. Default: the best one, first among those with a replica.
+    /// Migrate the VM to this host. Default: the best host, preferring hosts with a replica.
     #[arg(long, value_name = "HOST", value_parser = hosts::parse)]
     to: Option<NodeId>,
     /// Shut the guest down, and boot it on the new host.
     #[arg(long)]
     cold: bool,
-    /// Check the move and describe it. Change nothing.
+    /// Check the migration and describe it. Change nothing.
     #[arg(long)]
     dry_run: bool,
-    /// Return as soon as the move has begun.
+    /// Return as soon as the migration has begun.
     #[arg(long, conflicts_with = "dry_run")]
     no_wait: bool,
-    /// Cancel the move in progress.
+    /// Cancel the migration in progress.
     #[arg(long, conflicts_with_all = ["to", "cold", "dry_run", "no_wait"])]
     cancel: bool,
     #[command(flatten)]
@@ -68,7 +68,7 @@ impl MigrateArgs {
             let answer = serde_json::json!({ "cancelled": name });
             return self.output.show(
                 &answer,
-                |_| format!("the move of VM {name} is cancelled\n"),
+                |_| format!("the migration of VM {name} is cancelled\n"),
                 |_| vec![name],
             );
         }
@@ -118,7 +118,9 @@ impl Moved {
                 .map(|ms| format!(", with a pause of {ms} ms"))
                 .unwrap_or_default();
             return format!(
-                "VM {vm} has moved from node {from} to node {to} in {:.1} s{pause}",
+                "VM {vm} has moved from {} to {} in {:.1} s{pause}",
+                hosts::mention(from),
+                hosts::mention(to),
                 ms as f64 / 1000.0
             );
         }
@@ -131,14 +133,19 @@ impl Moved {
         };
         let disks = (*disk_mib > 0).then(|| {
             format!(
-                "node {to} copies what the guest has written to {}",
+                "{} receives the data of the disks (size: {})",
+                hosts::mention(to),
                 output::mebibytes(*disk_mib)
             )
         });
-        let all = [format!("VM {vm} {verb} from node {from} to node {to}{way}")]
-            .into_iter()
-            .chain(disks)
-            .chain(notes.clone());
+        let all = [format!(
+            "VM {vm} {verb} from {} to {}{way}",
+            hosts::mention(from),
+            hosts::mention(to)
+        )]
+        .into_iter()
+        .chain(disks)
+        .chain(notes.iter().map(output::sentence));
         Vec::from_iter(all).join("; ")
     }
 }
@@ -157,8 +164,9 @@ async fn move_and_wait(client: &Client, name: &VmName, request: &Migrate) -> any
     let followed = Followed::Released(plan.id.map(Into::into), work);
     if let Some(failure) = follower.until(&followed, |_| false).await?.failure {
         let message = format!(
-            "VM {name} has not left node {}: {}",
-            plan.from, failure.message
+            "VM {name} has not left {}: {}",
+            hosts::mention(plan.from),
+            failure.message
         );
         bail!(Failure::new(follower.exit(), message).code(failure.code));
     }
@@ -179,7 +187,10 @@ async fn move_and_wait(client: &Client, name: &VmName, request: &Migrate) -> any
     moved.pause_ms = pause_after_vacating(client, name, &moved.plan).await;
     if follower.was_interrupted {
         let to = moved.plan.to;
-        let message = format!("interrupted too late: VM {name} has moved to node {to}");
+        let message = format!(
+            "interrupted too late: VM {name} has moved to {}",
+            hosts::mention(to)
+        );
         bail!(Failure::new(Exit::Interrupted, message));
     }
     Ok(moved)

@@ -279,9 +279,11 @@ impl Set {
             let error = match client.put_definition(&self.name, &request).await {
                 Ok(mut defined) => {
                     let own = released.differences(&request.definition);
-                    defined
-                        .differences
-                        .retain(|made| own.iter().any(|asked| asked.property == made.property));
+                    // The node turns a flag such as `--ha=off` into an exception from the VM's policies.
+                    defined.differences.retain(|made| {
+                        made.property == "ignore_policies"
+                            || own.iter().any(|asked| asked.property == made.property)
+                    });
                     return Ok((
                         defined.vm.context("the node's response has no VM")?,
                         defined.differences,
@@ -497,7 +499,7 @@ fn text(
     if let Some(reason) = not_live {
         text += &format!(
             "not changed in the running guest: {}\n",
-            output::clean(reason)
+            output::sentence(reason)
         );
     }
     for difference in differences {
@@ -512,7 +514,7 @@ fn text(
                 text += &format!(
                     "the guest does not have device {}: {}\n",
                     device.name,
-                    output::clean(problem)
+                    output::sentence(problem)
                 );
             }
         }
