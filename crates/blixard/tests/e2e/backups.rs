@@ -306,6 +306,20 @@ fn ask(socket: &Path, line: &str, body: &str) -> String {
 }
 
 #[test]
+fn projects_keep_the_image_that_an_admin_makes_of_their_vm() {
+    let site = Site::with_vm();
+    for project in ["shop", "lab"] {
+        site.ok(&format!("project create {project}"));
+    }
+    site.create("db.shop");
+
+    site.ok("image import --from-vm db.shop --name golden");
+    let images_of = |project| site.ok(&format!("image list -o name --project {project}"));
+    assert_eq!(images_of("shop"), "golden\nplain\n");
+    assert_eq!(images_of("lab"), "plain\n");
+}
+
+#[test]
 fn projects_that_share_a_target_see_only_their_own_backups() {
     const BACKUPS: &str = "/v1/targets/nas/backups";
     let site = Site::with_vm();

@@ -169,7 +169,7 @@ pub(super) async fn run(node: NodeAddress, import: Import) -> anyhow::Result<()>
                 "--checksum is for downloads, and the disk is no URL"
             ));
         }
-        return from_files(&node, &name, &import).await;
+        return from_files(&node, &name, &import, None).await;
     };
     let remote = remote.with_checksum(import.checksum.as_deref())?;
     node.ask(async |client| {
@@ -214,14 +214,13 @@ async fn from_vm(node: &NodeAddress, vm: &VmName, mut import: Import) -> anyhow:
         .with_context(|| format!("create a folder in {}", scratch.display()))?;
 
     node.ask(async |client| {
-        // The disk of a project's VM stays in that project.
         let client = &super::client_for(client, vm);
         // An export can take long, so the name is checked before it.
         check_name_is_free(client, &name).await?;
         export_vm(client, vm, folder.path(), &mut import).await
     })
     .await?;
-    from_files(node, &name, &import).await
+    from_files(node, &name, &import, Some(vm)).await
 }
 
 async fn check_name_is_free(client: &Client, name: &ImageName) -> anyhow::Result<()> {
@@ -339,15 +338,27 @@ async fn upload_optional(
 }
 
 /// Uploads files of this host, adds the image, and prints it.
-async fn from_files(node: &NodeAddress, name: &ImageName, import: &Import) -> anyhow::Result<()> {
+async fn from_files(
+    node: &NodeAddress,
+    name: &ImageName,
+    import: &Import,
+    source_vm: Option<&VmName>,
+) -> anyhow::Result<()> {
     // All files are opened before the first upload, so that a mistyped name is found early.
     let files = Files::open(import).await?;
     let add = async |importer: &Importer| {
         let source = files.upload(importer).await?;
         importer.add(name, source, import.purpose()).await
     };
-    node.ask(async |client| import.run_with(client, add).await)
-        .await
+    node.ask(async |client| {
+        // The disk of a project's VM stays in that project.
+        let client = match source_vm {
+            Some(vm) => super::client_for(client, vm),
+            None => client.clone(),
+        };
+        import.run_with(&client, add).await
+    })
+    .await
 }
 
 /// Compares a new image with the others, and prints it.
