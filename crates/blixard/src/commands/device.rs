@@ -49,7 +49,7 @@ pub(super) enum Verb {
         /// The names of the devices.
         #[arg(value_name = "DEVICE", required = true)]
         names: Vec<DeviceName>,
-        /// The host that has the pools.
+        /// The host that has the devices.
         #[arg(long, value_name = "HOST", value_parser = hosts::parse)]
         host: NodeId,
         #[command(flatten)]

@@ -5,10 +5,12 @@ use std::path::Path;
 use anyhow::Context;
 use blixard_api::{
     Client, ClientError, DefaultsQuery, DefinedView, PutDefinition, VmBatch, VmStep, VmView,
+    first_boot,
 };
 use blixard_core::limits::NEW_VCPUS_MAX;
 use blixard_core::{
-    CdDrive, ImageNeeds, Manifest, Mebibytes, Publication, RestartPolicy, VmDefinition, VmName,
+    CdDrive, FirstBoot, ImageNeeds, Manifest, Mebibytes, Publication, RestartPolicy, VmDefinition,
+    VmName,
 };
 use blixard_images::Entry;
 use clap::{ArgGroup, Args, ValueEnum};
@@ -131,12 +133,8 @@ async fn created(
 ) -> anyhow::Result<VmView> {
     let error = match result {
         Ok(defined) => {
-            // With user data, `Properties::read` has already printed the warning about it, which the node would repeat.
-            let warnings = defined.iter().flat_map(|defined| &defined.warnings);
-            if request.definition.first_boot.user_data.is_none() {
-                for warning in warnings {
-                    output::note(&format!("warning: {}", output::sentence(warning)));
-                }
+            if let Some(defined) = &defined {
+                print_warnings(request, &defined.warnings);
             }
             return defined
                 .and_then(|defined| defined.vm)
@@ -148,6 +146,23 @@ async fn created(
         Some(requests) => requests.send(client).await,
         None => Err(with_tip_on_library(error.into(), &request.definition.image)),
     }
+}
+
+/// Prints the node's warnings about a new VM.
+pub(super) fn print_warnings(request: &PutDefinition, warnings: &[String]) {
+    let files = &request.definition.first_boot;
+    for warning in unprinted(warnings, files, !request.unchecked_user_data) {
+        output::note(&format!("warning: {}", output::sentence(warning)));
+    }
+}
+
+/// Leaves out the warning about the user data in `files`, which `Properties::read` has printed already.
+fn unprinted<'a>(warnings: &'a [String], files: &FirstBoot, is_checked: bool) -> Vec<&'a str> {
+    let printed = first_boot::check(files, &FirstBoot::default(), is_checked).unwrap_or_default();
+    let warnings = warnings.iter().map(String::as_str);
+    warnings
+        .filter(|warning| Some(*warning) != printed)
+        .collect()
 }
 
 /// Names the command that downloads a missing image, if the library has one of that name.
@@ -393,4 +408,23 @@ async fn defaults_for(
         defaults.suit_image(needs);
     }
     Ok(defaults)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEY: &str =
+        "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAINd5ghFcWbX4O35L7wXzNaHJFlOcWG82yiLkfy7XpUys";
+
+    #[test]
+    fn user_data_hides_only_its_own_warning() {
+        let mut files = FirstBoot::default();
+        files.user_data = Some("#cloud-config\nusers: [ada]\n".to_owned());
+        files.ssh_keys = vec![KEY.to_owned()];
+        let own =
+            first_boot::check(&files, &FirstBoot::default(), true).expect("accepted user data");
+        let warnings = [own.expect("a warning"), "the pool is small"].map(str::to_owned);
+        assert_eq!(unprinted(&warnings, &files, true), ["the pool is small"]);
+    }
 }

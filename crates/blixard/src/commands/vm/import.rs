@@ -205,12 +205,7 @@ impl Import {
             async |request| create::send(client, request).await,
         );
         let imported = imported.await?;
-        // With user data, `Properties::read` has already printed the warning about it, which the node would repeat.
-        if request.definition.first_boot.user_data.is_none() {
-            for warning in &imported.warnings {
-                output::note(&format!("warning: {}", output::sentence(warning)));
-            }
-        }
+        create::print_warnings(request, &imported.warnings);
 
         let vm = imported.vm.clone();
         let Some(limit) = self.waiting.limit() else {
