@@ -167,3 +167,11 @@ fn a_cluster_below_the_fifth_level_imports_a_vm_without_an_operation() {
     assert_eq!(names(&env, "vm"), "mail");
     assert_eq!(names(&env, "volume"), "mail-disk1");
 }
+
+#[test]
+fn a_dry_run_names_the_networks_that_the_vm_would_get() {
+    let env = TestEnv::new();
+    describe_vm(&env);
+    let plan = run(&env, "vm import 100.conf --net lan --dry-run").succeeds();
+    assert!(plan.stdout.contains("  lan, private\n"), "{}", plan.stdout);
+}

@@ -320,9 +320,15 @@ fn plan_text(
             &content,
         ]);
     }
-    for chosen in
-        VmDefinition::new(definition.name.clone(), definition.image.clone()).differences(definition)
-    {
+
+    // The node puts a card without a network into the private one. A comparison would read it as `user`.
+    let mut defaults = VmDefinition::new(definition.name.clone(), definition.image.clone());
+    let mut shown = definition.clone();
+    for definition in [&mut defaults, &mut shown] {
+        let network = &mut definition.card_mut().network;
+        network.get_or_insert(blixard_core::Network::Private);
+    }
+    for chosen in defaults.differences(&shown) {
         if !["vcpus", "memory", "volumes", "first_boot.login"].contains(&chosen.property.as_str()) {
             table.row([
                 &super::text::file_key(&chosen.property),
