@@ -139,14 +139,12 @@ fn is_confirmed(lost: &BTreeSet<NodeId>, typed: &str) -> bool {
     typed.is_ok_and(|typed| !typed.is_empty() && typed == *lost)
 }
 
-fn nodes_text(nodes: &[NodeId]) -> String {
-    let noun = if nodes.len() == 1 { "node" } else { "nodes" };
-    format!("{noun} {}", output::list(nodes))
-}
-
 fn text(plan: &RecoveryView) -> String {
     let mut facts = Table::of_pairs();
-    facts.row([&"reachable", &nodes_text(&plan.survivors)]);
+    facts.row([
+        &"reachable",
+        &hosts::mention_all(plan.survivors.iter().copied()),
+    ]);
     facts.row([
         &"continues with",
         &format!(
@@ -178,7 +176,7 @@ fn text(plan: &RecoveryView) -> String {
             &"keeps",
             &format!(
                 "{}, which stay members and reconnect when they run",
-                nodes_text(&plan.away)
+                hosts::mention_all(plan.away.iter().copied())
             ),
         ]);
     }

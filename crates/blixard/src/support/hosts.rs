@@ -102,12 +102,18 @@ pub(crate) fn names<'a>(nodes: impl IntoIterator<Item = &'a NodeId>) -> String {
 
 /// Returns the words for a host in a sentence: its name, or else `node` and the number.
 pub(crate) fn mention(node: impl Borrow<NodeId>) -> String {
-    mention_all([*node.borrow()])
+    with_names(&Text::of_nodes([*node.borrow()], ", "))
 }
 
 /// Returns the words for a list of hosts in a sentence.
 pub(crate) fn mention_all(nodes: impl IntoIterator<Item = NodeId>) -> String {
-    with_names(&Text::of_nodes(nodes, ", "))
+    let nodes = Vec::from_iter(nodes);
+    let with_numbers = Text::of_nodes(nodes.iter().copied(), ", ");
+    if with_names(&with_numbers) == with_numbers.to_string() {
+        return with_numbers.to_string();
+    }
+    // Beside a name, a bare number would be unclear.
+    output::list(nodes.iter().map(mention))
 }
 
 /// Returns a text with the names of the hosts that it mentions.

@@ -10,7 +10,7 @@ use super::graphs::{Graphed, SPANS, Subject};
 use super::keys::Key;
 use super::listing::{Listing, RowId};
 use crate::commands::vm::text;
-use crate::failure::next_step_of;
+use crate::failure::{next_step_of, text_of};
 use crate::support::hosts;
 use crate::support::output;
 
@@ -334,12 +334,14 @@ impl Dashboard {
 
     /// Shows the error of an action, with the next step.
     pub(super) fn report_error(&mut self, command: String, error: &anyhow::Error) {
-        let next_step =
-            next_step_of(error).map_or_else(String::new, |step| format!("; next: {step}"));
+        let next_step = match next_step_of(error) {
+            Some(step) => format!("; next: {}", output::for_people(&step)),
+            None => String::new(),
+        };
         self.report(
             command,
             Progress::Failed,
-            &format!("error: {error:#}{next_step}"),
+            &format!("error: {}{next_step}", output::for_people(&text_of(error))),
         );
     }
 

@@ -127,6 +127,7 @@ impl Display {
         match progress {
             Progress::Operation(view) => self.show(view),
             Progress::Retrying(error) => {
+                let error = output::sentence(error);
                 self.set(&format!("{error}; retrying"), &OperationProgress::default())
             }
             _ => {}

@@ -80,7 +80,10 @@ pub(crate) async fn with_status_line(
                 let speed = transfer_rate(&mut rate, view);
                 line.set(&format!("VM {name}: {}", text::progress(view, speed)));
             }
-            Progress::Retrying(error) => line.set(&format!("VM {name}: {error}; retrying")),
+            Progress::Retrying(error) => {
+                let error = output::sentence(error);
+                line.set(&format!("VM {name}: {error}; retrying"));
+            }
             _ => {}
         },
     );
