@@ -15,7 +15,8 @@ use crate::{Container, Runtime, Settings};
 
 const DEBIAN_MIRROR: &str = "https://deb.debian.org/debian";
 
-/// Lets a process convert one image at a time, because the names of its files may take much memory.
+/// Lets a process convert one image at a time, because the merge keeps the names and attributes of all files of the
+/// image in memory.
 static TURN: Semaphore = Semaphore::const_new(1);
 
 /// Settings for the pull of an image.

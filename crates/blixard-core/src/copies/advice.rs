@@ -211,7 +211,7 @@ pub(super) fn way_to_awaited_volume(
         ));
     }
 
-    let to = state.node_awaiting(volume)?;
+    let to = state.node_of_listing_vm(volume)?;
     let obstacle = obstacle_of_arrival(state, to, id)?;
     Some(format!(
         "volume {name} cannot get to node {to}, where {obstacle}: repair that, or {detach}"

@@ -67,8 +67,8 @@ impl State {
     /// Returns the stamp that a node has to give one of its own disks for a use.
     ///
     /// # Errors
-    /// The report of a disk that is older than it has been, or whose image was deleted. No guest may use that disk, and no
-    /// point may be taken of it.
+    /// The report that the disk is outdated: its content is behind the newest stamp known for it, or its image was
+    /// deleted. No guest may use that disk, and no point may be taken of it.
     pub fn stamp_own_disk(
         &self,
         disk: DiskId,
@@ -132,7 +132,8 @@ impl State {
             return replica.cloned();
         }
 
-        // A migration loses no write, although other replicas may have got later points of the paused guest.
+        // The target of a committed migration has all writes, so the new branch descends from the whole old branch.
+        // Other replicas may have got later points of the paused guest, and those must not count as newer content.
         let vm = self.group_id_of(disk).owning_vm();
         let migration = self.moves.active.get(&vm);
         let whole_branch = replica.map(Stamp::at_end_of_branch);
@@ -143,9 +144,11 @@ impl State {
         Some(begin_branch(self, disk, origin, displaced, occasion))
     }
 
-    /// Returns false if the replica that was chosen for a promotion has gone back to older content since, because its
-    /// pool was away. Its node then promotes the replica without changing its stamp or the noted stamp, so that the
-    /// disk counts as outdated until a user has chosen again.
+    /// Returns true if the replica that was chosen for a promotion still has the chosen content, as far as is known.
+    ///
+    /// A pool that becomes unavailable during the promotion may be mounted again with older content. The result is then
+    /// false. The node still promotes the replica, but changes neither its stamp nor the noted stamp. So the disk
+    /// counts as outdated, and no guest starts on it until a user has chosen again.
     pub fn is_as_chosen(&self, disk: DiskId, found: &FoundStamps) -> bool {
         !(stamp::is_promotion_interrupted(self, disk) && found.has_gone_back())
     }
@@ -177,8 +180,9 @@ impl State {
         }
     }
 
-    /// Checks that an update replaces the newest content of a root disk. Its pool may have lost or changed the file since
-    /// the command. `found` is none for a missing file.
+    /// Checks that a root disk has its newest content, before the update of a container to a new image replaces that
+    /// disk. The pool may have lost or changed the file since the user asked for the update. `found` is `None` for a
+    /// missing file.
     ///
     /// # Errors
     /// The reason for which the update fails.
@@ -216,7 +220,7 @@ impl State {
     }
 }
 
-/// Returns true if a guest runs on a disk with a closed stamp, or if no guest has a disk with an open one.
+/// Returns true if a stamp is closed although a guest runs on its disk, or open although no guest uses its disk.
 fn contradicts_use(state: &State, stamp: &Stamp) -> bool {
     let Some(vm) = state.vm_with_disk(state.group_id_of(stamp.disk)) else {
         return stamp.is_open();

@@ -99,7 +99,7 @@ impl State {
     }
 
     /// Returns the node of the VM that lists a volume, whether or not the volume is already on that node.
-    pub(crate) fn node_awaiting(&self, volume: &Volume) -> Option<NodeId> {
+    pub(crate) fn node_of_listing_vm(&self, volume: &Volume) -> Option<NodeId> {
         if self.is_detaching(volume) {
             return None;
         }
@@ -311,7 +311,7 @@ fn group_of_volume(state: &State, id: DiskId, volume: &Volume) -> Option<DiskGro
 
 /// Returns the node of the VM that waits for a volume, or else the node that a drain has chosen.
 fn destination_of_volume(state: &State, id: DiskId, volume: &Volume) -> Option<NodeId> {
-    if let Some(node) = state.node_awaiting(volume) {
+    if let Some(node) = state.node_of_listing_vm(volume) {
         return Some(node);
     }
     let drain = state.moves.drain_of(volume.node?)?;

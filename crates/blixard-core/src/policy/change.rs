@@ -33,7 +33,7 @@ impl State {
             | PolicyChange::Replace(policy, _) => Some(&**policy),
         };
         if let Some(policy) = policy {
-            check_label_policy(self, policy)?;
+            check_policy_and_target(self, policy)?;
         }
         if !is_known {
             let count = self.policies.of_project(name.project()).len();
@@ -44,6 +44,8 @@ impl State {
         let mut policies = self.policies.clone();
         policies.set(name, policy);
         for vm in self.vms_of_project(name.project(), None) {
+            // A VM keeps the replicas that a policy gave it when that policy is deleted or no longer selects the VM.
+            // Only an explicit number lowers them.
             let kept = self.kept_replicas_after(vm.id, &self.definition(vm), &policies);
             policies.keep_replicas(vm.id, kept);
             check_migration_goes_on(self, vm, &policies)?;
@@ -53,7 +55,8 @@ impl State {
     }
 }
 
-pub(crate) fn check_label_policy(state: &State, policy: &Policy) -> limits::Checked {
+/// Checks the settings of a policy, and that its backup target exists and is open to its project.
+pub(crate) fn check_policy_and_target(state: &State, policy: &Policy) -> limits::Checked {
     policy.check()?;
     if let Some(backup) = &policy.backup {
         state.check_target_in(policy.name.project(), &backup.target)?;
@@ -85,7 +88,8 @@ pub(crate) fn change_policy(
 ) -> Outcome {
     let policies = state.plan_policy(change)?;
     let name = change.name();
-    let sets_retention = state.is_admin(by, at)
+    // Any user's retention is stored with the policy, but only an admin's also applies to backups that exist already.
+    let admin_changes_retention = state.is_admin(by, at)
         && retention_in(&state.policies, name) != retention_in(&policies, name);
 
     let mut schedules: Vec<(VmId, ScheduleSettings)> = Vec::new();
@@ -101,7 +105,7 @@ pub(crate) fn change_policy(
 
         // The new retention covers a VM's earlier backups only if this policy has governed them before. If the VM comes
         // from another policy, they expire by the retention of that policy.
-        if sets_retention
+        if admin_changes_retention
             && gives_backups(&state.policies, name, &definition)
             && gives_backups(&policies, name, &definition)
         {

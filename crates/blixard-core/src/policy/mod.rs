@@ -6,4 +6,4 @@
 
 mod change;
 
-pub(crate) use change::{change_policy, check_label_policy};
+pub(crate) use change::{change_policy, check_policy_and_target};

@@ -294,7 +294,7 @@ impl State {
     fn check_policies(&self) -> Check {
         for policy in self.policies.all() {
             self.check_project(&policy.name.project_name())
-                .and(policy::check_label_policy(self, policy))
+                .and(policy::check_policy_and_target(self, policy))
                 .map_err(|broken| format!("policy {}: {broken}", policy.name))?;
         }
         let mut keeping = self.policies.kept_replicas.keys();

@@ -5,8 +5,11 @@
 //! guard:                                  pending ── rename ── job-finalize ──┘
 //! ```
 //!
-//! The guest's writes wait while the job is pending. The guard ends that wait, so the guest does not hang if the node's
-//! process dies.
+//! The guest's writes wait while the job is pending. The guard then commits the copy: it renames the staged file to the
+//! disk's file. The guard also ends the wait, so the guest does not hang if the node's process dies.
+//!
+//! A disk has two names for its block node, `DiskNode::first` and its `other`. Each move changes from one name to the
+//! other, so either may be the source.
 //!
 //! After its first pass, the job changes to the mode `write-blocking`. It then copies each write of the guest at once,
 //! so that the job always ends. The first pass avoids that mode, because such a write waits for each flush of the copy,
@@ -67,8 +70,8 @@ fn can_change_mode(monitor: &mut Session) -> io::Result<bool> {
         .any(|command| command["name"] == "block-job-change"))
 }
 
-fn copy_writes_at_once(own: &Folder) -> Result<(), GuestError> {
-    let mut monitor = monitor(own)?;
+fn copy_writes_at_once(vm_folder: &Folder) -> Result<(), GuestError> {
+    let mut monitor = monitor(vm_folder)?;
     if can_change_mode(&mut monitor)? {
         monitor.execute(&BlockJobChange {
             id: MIRROR_JOB,
@@ -83,24 +86,27 @@ fn interrupted(reason: &str) -> GuestError {
     io::Error::new(io::ErrorKind::Interrupted, reason).into()
 }
 
-fn record_of(folder: &Folder) -> io::Result<Option<MirrorRecord>> {
-    read_record(&folder.path().join(MIRROR_FILE))
+fn record_of(vm_folder: &Folder) -> io::Result<Option<MirrorRecord>> {
+    read_record(&vm_folder.path().join(MIRROR_FILE))
 }
 
-/// Ends the change of pool and all points of a running guest. The caller holds the VM's lock.
-pub(super) fn end_jobs(folder: &Folder) -> Result<(), GuestError> {
-    end(folder)?;
-    running::end_all(folder)
+/// Ends the change of pool of a running guest, and all jobs that read a point of its disks. The caller holds the VM's
+/// lock.
+pub(super) fn end_jobs(vm_folder: &Folder) -> Result<(), GuestError> {
+    end(vm_folder)?;
+    running::end_all(vm_folder)
 }
 
-/// Ends the change of pool of a running guest, and closes the file that is not its disk. The caller holds the VM's lock.
-pub(super) fn end(folder: &Folder) -> Result<(), GuestError> {
-    let Some(record) = record_of(folder)? else {
+/// Ends the change of pool of a running guest, and closes the file that is not its disk. The caller holds the VM's
+/// lock.
+pub(super) fn end(vm_folder: &Folder) -> Result<(), GuestError> {
+    let Some(record) = record_of(vm_folder)? else {
         return Ok(());
     };
+    // Withdraws the staged copy by renaming it, so that the guard can no longer commit it.
     disk_move::withdraw(&record.folder)?;
 
-    let mut monitor = monitor(folder)?;
+    let mut monitor = monitor(vm_folder)?;
     let begun = Instant::now();
     while let Some(job) = job_of(&mut monitor)? {
         if begun.elapsed() > END_TIMEOUT {
@@ -140,9 +146,9 @@ pub(super) fn end(folder: &Folder) -> Result<(), GuestError> {
         return Err(io::Error::other("QEMU does not close the unused file of a disk").into());
     }
     for node in closed {
-        node.close_files(&mut monitor, folder)?;
+        node.close_files(&mut monitor, vm_folder)?;
     }
-    remove_file(&folder.path().join(MIRROR_FILE))?;
+    remove_file(&vm_folder.path().join(MIRROR_FILE))?;
     Ok(())
 }
 
@@ -152,15 +158,17 @@ impl QemuDriver {
         request: &DiskMove,
         progress: MoveProgress<'_>,
     ) -> Result<(), GuestError> {
-        let folder = self.root.folder_to_move(request)?;
+        let disk_folder = self.root.folder_to_move(request)?;
         let claim = self.root.uses.claim(&request.disk)?;
         let files = &self.root.files;
-        let Some((vm, record)) = self.use_by_guest(request, folder.path())? else {
-            return Ok(files.move_idle_disk(folder.path(), &claim, &request.to, progress)?);
+        let Some((vm, record)) = self.use_by_guest(request, disk_folder.path())? else {
+            return Ok(files.move_idle_disk(disk_folder.path(), &claim, &request.to, progress)?);
         };
 
         let moved = self
-            .with_guest(vm, |own| self.begin_mirror(own, request, &record))
+            .with_guest(vm, |vm_folder| {
+                self.begin_mirror(vm_folder, request, &record)
+            })
             .and_then(|()| self.follow_mirror(vm, &record, progress));
 
         // The cleanup also follows a failure, and the first error is returned.
@@ -168,7 +176,7 @@ impl QemuDriver {
             Err(GuestError::NotRunning) => Ok(()),
             ended => ended,
         };
-        let tidied = files.tidy(folder.path());
+        let tidied = files.tidy(disk_folder.path());
         moved.and(ended).and(tidied.map_err(GuestError::from))
     }
 
@@ -176,18 +184,20 @@ impl QemuDriver {
     fn use_by_guest<'a>(
         &self,
         request: &'a DiskMove,
-        folder: &Path,
+        disk_folder: &Path,
     ) -> io::Result<Option<(&'a str, MirrorRecord)>> {
         let Some(vm) = request.vm.as_deref() else {
             return Ok(None);
         };
-        let Ok(own) = self.running(vm) else {
+        let Ok(vm_folder) = self.running(vm) else {
             return Ok(None);
         };
 
         let mut lun = None;
-        if request.place.is_some() {
-            let Some(machine) = Machine::read(&own)? else {
+        // A guest's disk is either in the folder of its VM, or is a volume. Only a volume has a logical unit.
+        let is_volume = request.place.is_some();
+        if is_volume {
+            let Some(machine) = Machine::read(&vm_folder)? else {
                 return Ok(None);
             };
             let Some(volume) = machine
@@ -202,27 +212,30 @@ impl QemuDriver {
 
         let record = MirrorRecord {
             disk: request.disk.clone(),
-            folder: folder.to_owned(),
+            folder: disk_folder.to_owned(),
             lun,
         };
         Ok(Some((vm, record)))
     }
 
-    fn check_can_mirror(&self, own: &Folder, vm: &str) -> Result<(), GuestError> {
-        let plan = own.plan().map_err(io::Error::other)?;
+    fn check_can_mirror(&self, vm_folder: &Folder, vm: &str) -> Result<(), GuestError> {
+        let plan = vm_folder.plan().map_err(io::Error::other)?;
         if !plan.is_some_and(|plan| plan.commits_mirrors) {
             return Err(GuestError::NeedsRestart(
                 "an earlier release of Blixard has started the guest",
             ));
         }
-        let guard = own.guard().map_err(io::Error::other)?;
+        let guard = vm_folder.guard().map_err(io::Error::other)?;
         if guard.is_some_and(|guard| guard.lazy) {
             return Err(interrupted(
                 "the guest still reads its image from other nodes",
             ));
         }
         let marks = [DEPARTURE_FILE, ARRIVAL_FILE, MEMORY_FILE];
-        if marks.iter().any(|name| own.path().join(name).exists()) {
+        if marks
+            .iter()
+            .any(|name| vm_folder.path().join(name).exists())
+        {
             return Err(interrupted("the guest is being moved or resumed"));
         }
         if !self.point_slots.is_idle(vm) {
@@ -234,12 +247,12 @@ impl QemuDriver {
     /// Starts the job. The caller holds the VM's lock.
     fn begin_mirror(
         &self,
-        own: &Folder,
+        vm_folder: &Folder,
         request: &DiskMove,
         record: &MirrorRecord,
     ) -> Result<(), GuestError> {
-        self.check_can_mirror(own, request.vm.as_deref().unwrap_or_default())?;
-        end_jobs(own)?;
+        self.check_can_mirror(vm_folder, request.vm.as_deref().unwrap_or_default())?;
+        end_jobs(vm_folder)?;
 
         // The guest may have lost the volume, and another volume may have its logical unit.
         let current = self.use_by_guest(request, &record.folder)?;
@@ -248,7 +261,7 @@ impl QemuDriver {
         }
 
         let first = DiskNode::first(&record.disk, record.lun);
-        let found = first.query(&mut monitor(own)?)?;
+        let found = first.query(&mut monitor(vm_folder)?)?;
         let (source, bytes) =
             found.ok_or_else(|| interrupted("the guest does not have the disk yet"))?;
         let target = if source == first.name() {
@@ -264,7 +277,7 @@ impl QemuDriver {
             Some(base) => Some(File::open(&base.path)?),
             None => None,
         };
-        write_record(&own.path().join(MIRROR_FILE), record)?;
+        write_record(&vm_folder.path().join(MIRROR_FILE), record)?;
 
         let sets = target.moved_sets();
         let node = moved_node(
@@ -273,7 +286,7 @@ impl QemuDriver {
             request.base.as_ref(),
             self.can_use_io_uring(),
         );
-        let mut monitor = monitor(own)?;
+        let mut monitor = monitor(vm_folder)?;
         for (fdset_id, file) in sets.into_iter().zip([file].into_iter().chain(image)) {
             monitor.execute_with_fd(&AddFd { fdset_id }, file.as_fd())?;
         }
@@ -327,7 +340,7 @@ impl QemuDriver {
                     continue;
                 }
                 (READY, _) if !is_completing => {
-                    self.with_guest(vm, |own| complete(own, record))?;
+                    self.with_guest(vm, |vm_folder| complete(vm_folder, record))?;
                     is_completing = true;
                 }
                 _ => progress(job.offset, job.len)?,
@@ -337,22 +350,22 @@ impl QemuDriver {
     }
 
     /// Ends the change of pool of a guest, unless a call is working on it. The caller holds the VM's lock.
-    pub(super) fn end_idle_mirror(&self, own: &Folder) -> Result<(), GuestError> {
-        let Some(record) = record_of(own)? else {
+    pub(super) fn end_idle_mirror(&self, vm_folder: &Folder) -> Result<(), GuestError> {
+        let Some(record) = record_of(vm_folder)? else {
             return Ok(());
         };
         let _claim = self.root.uses.claim(&record.disk)?;
-        end(own)
+        end(vm_folder)
     }
 
     pub(super) fn end_all_idle_mirrors(&self) -> Result<(), GuestError> {
         for vm in self.root.vms()? {
-            if let Some(own) = self.folder(&vm)
-                && own.path().join(MIRROR_FILE).exists()
+            if let Some(vm_folder) = self.folder(&vm)
+                && vm_folder.path().join(MIRROR_FILE).exists()
             {
                 // An error is ignored: a job that stays cannot be committed once the files are tidied below. The next
                 // point of the guest tries again to end the job.
-                let _ = self.with_guest(&vm, |own| self.end_idle_mirror(own));
+                let _ = self.with_guest(&vm, |vm_folder| self.end_idle_mirror(vm_folder));
             }
         }
         Ok(self.root.tidy_disks()?)
@@ -361,8 +374,8 @@ impl QemuDriver {
 
 /// Gives the copy the dirty bitmaps of the disk, and lets the job end. The job writes each later change to the copy, so
 /// these bitmaps miss no write.
-fn complete(own: &Folder, record: &MirrorRecord) -> Result<(), GuestError> {
-    let mut monitor = monitor(own)?;
+fn complete(vm_folder: &Folder, record: &MirrorRecord) -> Result<(), GuestError> {
+    let mut monitor = monitor(vm_folder)?;
     let nodes = monitor.execute(&QueryNamedBlockNodes { flat: true })?;
     let first = DiskNode::first(&record.disk, record.lun);
 

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
 pub struct DownloadsConfig {
-    /// Servers as `ADDRESS:PORT` from which the node downloads although its guests cannot reach them.
+    /// Exceptions, as `ADDRESS:PORT`, to the rule that the node downloads only from addresses that its guests may
+    /// reach. Unlike `router.allow`, this setting does not open these servers to guests.
     pub allow: Vec<String>,
     /// URL of the archive from which containers get their kernel. Without a value, Debian's own.
     #[serde(skip_serializing_if = "Option::is_none")]

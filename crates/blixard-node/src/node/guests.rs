@@ -1,4 +1,4 @@
-//! Decides when a node may start guests, and kills guests that it must not run: the same vm must never run twice.
+//! Decides when a node may start guests, and kills guests that it must not run: the same VM must never run twice.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 use blixard_hypervisor::{VmDriver, VmState};
 use tokio::sync::watch;
 
-/// Time in which other members check whether another process uses the key of a returning node. It begins with the first
-/// positive answer.
+/// Time in which other members check whether another process uses the key of a returning node. It begins when the first
+/// member has admitted the node again.
 pub(super) const KEY_CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of attempts to kill the guests of a removed node. After that an operator has to do it.
 const KILL_ATTEMPTS_MAX: usize = 10;
@@ -34,7 +34,7 @@ pub(super) async fn may_start(mut begin: watch::Receiver<Option<Instant>>) {
     }
 }
 
-/// Kills every guest on this host, because the cluster may start the same vms elsewhere. Their files stay for the
+/// Kills every guest on this host, because the cluster may start the same VMs elsewhere. Their files stay for the
 /// operator.
 pub(super) async fn kill_guests(driver: &Arc<dyn VmDriver>) {
     for _ in 0..KILL_ATTEMPTS_MAX {

@@ -16,7 +16,8 @@ pub(super) struct Signals {
     pub(super) contact: watch::Sender<bool>,
     /// Nodes that do not answer.
     pub(super) liveness: Liveness,
-    /// Progress of the start, or the facts about this member.
+    /// Content of `/bootstrap` on the public HTTP port: the progress while the node starts, and then the node's id, key
+    /// and addresses, and the id of its cluster.
     pub(super) stage: watch::Sender<Stage>,
     /// Time from which guests may start, once it is known.
     pub(super) begin: watch::Sender<Option<Instant>>,

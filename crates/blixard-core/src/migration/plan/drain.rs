@@ -201,7 +201,7 @@ fn volume_line(
     let line = |to| PlannedMigration::new(MigrationKind::Volume, volume.name.as_str(), node, to);
     // A volume that a VM lists goes to the node of that VM. A command to send it elsewhere would have no effect, so the
     // leader would repeat the command forever.
-    let awaited_on = state.node_awaiting(&state.storage.volumes[&volume.id]);
+    let awaited_on = state.node_of_listing_vm(&state.storage.volumes[&volume.id]);
     if let Some(to) = awaited_on.filter(|to| !open.contains(to)) {
         let reason = format!("its VM is on node {to}, which does not answer");
         return (line(Err(Obstacle::lasting(reason))), None);
