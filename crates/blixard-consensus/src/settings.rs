@@ -18,7 +18,8 @@ pub fn request_timeout(wanted: Duration) -> Duration {
     wanted.max(HEARTBEAT_TIMEOUT)
 }
 
-/// Timing and thresholds of consensus.
+/// Timing and thresholds of consensus. The times apply to a LAN, and grow with the distance between the voters. An idle
+/// leader sends heartbeats less often.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct RaftConfig {
@@ -62,7 +63,8 @@ pub fn settings(config: RaftConfig) -> openraft::Config {
         max_payload_entries: APPEND_ENTRIES_MAX,
         // A disconnected voter must not raise the term.
         enable_pre_vote: Some(true),
-        // In simulations, a restarted leader that resumed its leadership violated Raft's guarantees.
+        // In simulations, a restarted leader that resumed its leadership violated Raft's guarantees. The simulator
+        // keeps that behaviour as the planted bug `leader-restore`.
         enable_leader_restore: Some(false),
         // A host that was restored from an older copy has a shorter log than before. That must not stop the leader, and
         // each later leader in turn. The leader brings such a node up to date and logs a message.

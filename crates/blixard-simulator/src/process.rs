@@ -148,8 +148,10 @@ impl Process {
         answer
     }
 
-    /// Ends the process: no task takes another step. The tasks are dropped, and their destructors cannot change the
-    /// disk.
+    /// Ends the process: no task takes another step. The tasks are dropped.
+    ///
+    /// Their destructors run, and the disk never checks whether a process has ended. So for a crash, call `Disk::crash`
+    /// first: it detaches the open handles, through which a destructor could still write.
     pub(crate) fn end(self: &Arc<Self>) {
         let (tasks, paused_wakers) = {
             let mut inner = self.inner.lock();
@@ -159,6 +161,7 @@ impl Process {
                 std::mem::take(&mut inner.paused_wakers),
             )
         };
+        // The network checks whether the current process has ended, so that a dropped stream does not end normally.
         let _entered = CurrentGuard::new(self.clone());
         drop(tasks);
         paused_wakers.into_iter().for_each(Waker::wake);

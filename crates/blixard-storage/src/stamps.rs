@@ -15,7 +15,8 @@ use blixard_core::{DiskId, EntryId};
 
 use crate::context::Context;
 
-/// Wait before a disk without a file is checked again. It is long, because the drivers of tests have no files at all.
+/// Wait before a disk that got no stamp is checked again: the disk has no file, is not on this node or is being
+/// replaced, or the cluster has no stamps yet. The wait is long, because the drivers of tests have no files at all.
 const NO_FILE_WAIT: Duration = Duration::from_secs(60);
 
 /// Gives an own disk the stamp for its present use, and tells the cluster.
@@ -32,10 +33,14 @@ pub(crate) async fn update(context: &Arc<Context>, disk: DiskId) -> io::Result<R
     if !is_known {
         context.stamps.report(report).await;
     }
+    // The runner repeats the step with backoff while the step is needed. That also retries a report that has failed.
     Ok(Repeat::Later)
 }
 
 /// Describes all copies that this node has of some disks. It blocks.
+///
+/// The first of `disks` is the VM's own disk, or a volume if the own disk is not made yet. Among this node's own disks,
+/// a failed pool is an error only for that first disk.
 pub(crate) fn copies_of(context: &Context, disks: &[DiskId]) -> io::Result<Vec<FoundCopy>> {
     let me = context.me;
     let mut found = Vec::new();

@@ -7,7 +7,8 @@ use blixard_core::{Difference, VolumeDefinition};
 use super::plan::{Action, Plan, Step, Steps};
 use crate::text::{clean, list};
 
-/// Describes what a plan would do. `difference_text` words one difference of a VM.
+/// Describes what a plan would do. `difference_text` words one difference of a VM. A warning follows for each
+/// protection that the plan ends, such as HA.
 pub fn planned(plan: &Plan, difference_text: fn(&Difference) -> String) -> String {
     let verbs = ["to import", "to create", "to change", "to attach"];
     let mut text = describe(&plan.steps, verbs, planned_verb, difference_text);
@@ -27,7 +28,10 @@ fn planned_verb(step: &Step) -> &'static str {
     }
 }
 
-/// Describes what was done of a plan.
+/// Describes what was done of a plan, also after the write of a VM or an attachment has failed.
+///
+/// Call this only after `write_prerequisites` has succeeded: only VMs and attachments can read "not done". Images,
+/// networks and all other prerequisites are always described as done.
 pub fn done(plan: &Plan, difference_text: fn(&Difference) -> String) -> String {
     let verbs = ["imported", "created", "changed", "not done"];
     describe(&plan.steps, verbs, done_verb, difference_text)

@@ -6,7 +6,10 @@ use crate::cluster::FeatureLevel;
 use crate::explanation::Explanation;
 use crate::{ErrorCode, NodeId, text};
 
-/// The state stores a variant by its position, so a new variant comes last.
+/// From feature level 5 on, the state stores a variant by its position, so a new variant comes last.
+///
+/// Below that level the state stores the message, which must be equal on all releases. Before rewording a message, keep
+/// its old text in `compat/refusals.rs`. A variant without an arm there uses the text of `explain`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum MemberRefusal {
@@ -34,6 +37,8 @@ pub(crate) enum MemberRefusal {
 }
 
 impl MemberRefusal {
+    /// Returns the code, the message and the next step. `then` also appends the step to the message, and `with_hint`
+    /// does not. `{node}` gives `node 2`, and `{node:#}` gives `2`, for the argument of a command.
     pub(crate) fn explain(&self) -> Explanation {
         match self {
             Self::LabelIsConfigured { key, node } => Explanation::new(

@@ -43,7 +43,7 @@ pub struct Demotion {
     /// The disks, in the order of their demotion. The VM's own disk comes last: after an interruption, the VM's folder
     /// shows that work is left.
     pub disks: Vec<DiskId>,
-    /// Point that the disks get as a replica. Its `login` is not set yet.
+    /// Point that the disks get as a replica. Its `login` is not set yet. With `None`, the replica has no point.
     pub point: Option<PointInfo>,
     /// Certificate authority for logins that the guest on these disks trusts, according to the state.
     pub login: Option<PointLogin>,
@@ -223,6 +223,7 @@ fn later_writes(
             return LaterWrites::Possible;
         }
         let is_in_head = state.head_of(disk).is_some_and(|head| head.contains(stamp));
+        // If no reachable node is known to have the disk itself, the old disk may be its last copy.
         if !is_in_head || state.needs_its_copies(disk) {
             return LaterWrites::Possible;
         }

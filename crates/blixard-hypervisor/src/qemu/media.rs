@@ -21,8 +21,8 @@ use crate::qmp::drives::{
 use crate::sessions::monitor;
 use crate::spec::BaseDisk;
 
-/// Number of the descriptor set (QEMU's fdset) for a CD that the first drive gets during a run. The sets of volumes
-/// have lower numbers.
+/// Number of the descriptor set (QEMU's fdset) for a CD that the first drive gets during a run. Each further drive has
+/// the next number. The sets of volumes begin at 2000, and those of attachments at 4000.
 const FIRST_SET: u32 = 3000;
 
 pub(super) fn change_cds(folder: &Folder, cds: &[Option<BaseDisk>]) -> Result<(), GuestError> {
@@ -34,6 +34,7 @@ pub(super) fn change_cds(folder: &Folder, cds: &[Option<BaseDisk>]) -> Result<()
         };
         let image = cds.get(index).and_then(Option::as_ref);
         let inserted_node = drive.inserted.as_ref().map(|medium| &medium.node_name);
+        // The name of a node has a hash of the image's file name, without its folder.
         let wanted_node = image.map(|image| cd_node(index, &image.path));
         if inserted_node != wanted_node.as_ref() {
             change_cd(folder, &mut monitor, index, image)?;
@@ -97,8 +98,11 @@ fn inherited_set(folder: &Folder, index: usize) -> io::Result<Option<u32>> {
     Ok(position.map(|position| FIRST_FILE_FD as u32 + position))
 }
 
-/// Sets the I/O limits of all disks that the guest can write to. Also adapts the memory limit of QEMU's control group
-/// to the sizes of these disks, whose qcow2 tables QEMU caches.
+/// Sets the I/O limits of the disks that the guest can write to. These disks are in one throttle group, so the limits
+/// apply to their sum.
+///
+/// Also raises the memory limit of QEMU's control group to fit the sizes of these disks, whose qcow2 tables QEMU
+/// caches. The memory limit of a running guest never falls.
 pub(super) fn limit_disks(folder: &Folder, limits: DiskLimits) -> Result<(), GuestError> {
     let mut monitor = monitor(folder)?;
     let bps = limits.bytes_per_s.unwrap_or(0);
@@ -121,6 +125,7 @@ pub(super) fn limit_disks(folder: &Folder, limits: DiskLimits) -> Result<(), Gue
     if let Some(guard) = folder.guard().map_err(io::Error::other)?
         && let Some(group) = guard.group
     {
+        // QEMU's copy of an ARM guest's flash chips also counts against the limit.
         let memory_mib = folder.with_flash(recorded_launch(folder)?).memory_mib;
         // A group that has lost its limits needs no higher limit.
         let _ = cgroup::limit_memory(&group, memory_mib, sizes);

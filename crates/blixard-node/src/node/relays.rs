@@ -37,7 +37,10 @@ pub(super) async fn start_own(
     Ok(())
 }
 
-/// Returns the relays by preference: the configured ones, then the others by the number of members that use them.
+/// Returns the candidate relays: the configured ones, then the others by the number of members that use them.
+///
+/// The order only decides which relays fit into the transport's limit. Among those, the node uses the fastest relay,
+/// which need not be a configured relay.
 fn preferred(own: &[String], members: &[Member]) -> Vec<String> {
     let mut uses = BTreeMap::<&String, usize>::new();
     for relay in members

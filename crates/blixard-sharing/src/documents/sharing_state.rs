@@ -429,7 +429,8 @@ impl Documents {
             {
                 continue;
             }
-            // The document may be open already, under another name or with a ticket for other rights.
+            // The document may be open already, under another name or with a ticket for other rights. A new right
+            // to write needs no second opening: the store is always opened read-only, and gets signed entries.
             if !self.is_open(space.id) {
                 self.open_space(&space).await?;
             }
@@ -437,6 +438,7 @@ impl Documents {
             self.inner
                 .open
                 .send_modify(|open| drop(open.joined.insert(name.clone(), space)));
+            // Any member may lack the document's entries, so this starts a comparison with the members.
             self.record_change(id, ChangeOrigin::Here);
         }
 
