@@ -216,11 +216,14 @@ fn each_service_gets_the_body_that_it_asks_for() {
             &format!("{}/login", server.url.replace("//", "//ada:a/b@")),
         ],
     );
+    cluster
+        .run(1, &["host", "label", "1", "name=rack"])
+        .succeeds();
     cluster.run(1, &["notify", "test"]).succeeds();
 
     let body = |path: &str| json_of(&server.posts(path)[0]);
     let own = body("/hooks/alerts");
-    let text = "this is a test from node 1";
+    let text = "this is a test from rack";
     let fields = |body: &Value| {
         body.as_object()
             .unwrap()
