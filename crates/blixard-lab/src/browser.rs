@@ -232,7 +232,7 @@ impl Chromium {
             .map(drop)
     }
 
-    /// Returns a screenshot as PNG: of the element that a CSS selector names, or else of the window.
+    /// Returns a screenshot as PNG: of the window, or of its part with the element that a CSS selector names.
     ///
     /// # Errors
     /// With the driver's message.
@@ -241,7 +241,8 @@ impl Chromium {
         if let Some(selector) = selector {
             let element = format!("document.querySelector({})", json!(selector));
             parameters["clip"] = self.evaluate(&format!(
-                "{{ ...{element}.getBoundingClientRect().toJSON(), scale: 1 }}"
+                "(({{ x, y, width, height }}) => ({{ x, y, width, height: Math.min(height, innerHeight - y), scale: 1 }}))\
+                 ({element}.getBoundingClientRect())"
             ))?;
         }
         let answer = self.devtools("Page.captureScreenshot", &parameters)?;

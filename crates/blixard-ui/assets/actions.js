@@ -43,7 +43,9 @@ export function commandLine(text) {
     await navigator.clipboard.writeText(text);
     target.textContent = "Copied";
   }
-  return h("div.command", h("code", text), h("button", { type: "button", onclick: copy }, "Copy"));
+  // A browser would break a line between the dashes of a flag.
+  const words = text.split(/((?<= )--[a-z-]+)/).map((part, index) => (index % 2 ? h("span.whole", part) : part));
+  return h("div.command", h("code", words), h("button", { type: "button", onclick: copy }, "Copy"));
 }
 
 /** @param {Failure | null | undefined} error */
@@ -200,6 +202,7 @@ export function openForm({ title, manual, text, fields, submit, isDestructive, i
   /** @type {Content} */
   let notes;
   let hasInput = false;
+  let isChecking = false;
   /** Ends when `onInput` has changed the fields, with its errors. @type {Promise<unknown[]>} */
   let changing = Promise.resolve([]);
 
@@ -211,7 +214,10 @@ export function openForm({ title, manual, text, fields, submit, isDestructive, i
     const reveal = (/** @type {Event} */ { target }) =>
       /** @type {Element} */ (target).closest("details")?.setAttribute("open", "");
     const body = h("div.body", text && h("p", text), fields && h("div.fields", fields));
-    patch(dialog, h("form", { oninput, onchange: oninput, onsubmit }, heading, body, foot));
+    patch(
+      dialog,
+      h("form", { "aria-busy": `${isChecking}`, oninput, onchange: oninput, onsubmit }, heading, body, foot),
+    );
     dialog.querySelectorAll("input").forEach((input) => (input.oninvalid = reveal));
   }
 
@@ -249,13 +255,16 @@ export function openForm({ title, manual, text, fields, submit, isDestructive, i
     const own = ++version;
     line = action.command;
     notes = action.notes;
+    isChecking = Boolean(action.check);
     draw();
     // Before any input, the user has made no mistake. So a refusal is only a note then.
     const refusal = (/** @type {Failure} */ error) =>
       hasInput ? problem(error) : h("p.banner.warn", errorText(error));
     async function check() {
       const result = form().matches(":valid") ? await action.check?.().catch(refusal) : null;
-      if (own === version && !isBusy) say(result);
+      if (own !== version || isBusy) return;
+      isChecking = false;
+      say(result);
     }
     clearTimeout(timer);
     if (action.check) timer = setTimeout(check, checkAfterMs);
@@ -272,6 +281,7 @@ export function openForm({ title, manual, text, fields, submit, isDestructive, i
     const action = planned();
     line = action.command;
     notes = null;
+    isChecking = false;
     say(null);
     try {
       if (stale) throw stale;

@@ -21,7 +21,7 @@ use program::dashboard::Browser;
 use test_node::{Node, TestEnv};
 
 /// Pages, each with a text that it shows once it has loaded.
-const PAGES: [(&str, &str); 30] = [
+const PAGES: [(&str, &str); 31] = [
     ("nodes", "office"),
     ("hosts", "site=office"),
     ("vms/web/hardware", "Firmware"),
@@ -33,7 +33,8 @@ const PAGES: [(&str, &str); 30] = [
     ("volumes", "No volumes"),
     ("backups", "need a target"),
     ("lans", "No LANs"),
-    ("tasks", "In progress"),
+    ("operations", "In progress"),
+    ("trash", "The trash is empty"),
     ("logs", "became the leader"),
     ("vms", "running"),
     ("vms/web", "Latest events"),
@@ -85,6 +86,10 @@ const FAINT_TEXTS: &str = r#"(() => {
     const all = [...document.querySelectorAll("body *")].filter((it) => it.offsetParent && hasText(it));
     return all.filter(isFaint).map((it) => it.outerHTML);
 })()"#;
+
+/// Requests the page of the manual to which the open page links.
+const MANUAL_STATUS: &str =
+    "fetch(document.querySelector('.head .manual-link').href).then((response) => response.status)";
 
 /// Starts three nodes, of which the first serves the dashboard. The vm `web` runs on the second.
 fn cluster(env: &TestEnv) -> [Node; 3] {
@@ -154,6 +159,11 @@ fn assert_usable(browser: &Browser, name: &str) {
         controls.len() > 2 && controls.iter().all(|node| node["name"]["value"] != ""),
         "{name}: {controls:#?}"
     );
+    assert_readable(browser, name);
+}
+
+/// Checks the width and the contrast on all screens and in both themes.
+fn assert_readable(browser: &Browser, name: &str) {
     for theme in ["light", "dark"] {
         let features = json!({ "features": [{ "name": "prefers-color-scheme", "value": theme }] });
         browser
@@ -161,15 +171,11 @@ fn assert_usable(browser: &Browser, name: &str) {
             .devtools("Emulation.setEmulatedMedia", &features)
             .unwrap();
         for (width, height) in SCREENS {
-            let screen = json!({ "width": width, "height": height, "deviceScaleFactor": 1, "mobile": false });
-            browser
-                .0
-                .devtools("Emulation.setDeviceMetricsOverride", &screen)
-                .unwrap();
+            browser.0.resize(width, height).unwrap();
             let name = format!("{}-{theme}-{width}", name.replace('/', "-"));
             std::fs::write(
                 format!("{}/{name}.png", env!("CARGO_TARGET_TMPDIR")),
-                browser.screenshot(),
+                browser.0.screenshot(None).unwrap(),
             )
             .unwrap();
             let excess = browser.evaluate(
@@ -199,11 +205,23 @@ fn each_page_fits_each_screen_with_readable_text_and_named_controls() {
     for (page, text) in PAGES {
         go(&browser, page, text);
         assert_usable(&browser, page);
+        assert!(!browser.text("body").contains('`'), "{page}");
+        assert_eq!(browser.evaluate(MANUAL_STATUS).unwrap(), 200, "{page}");
     }
     go(&browser, "vms", "running");
     browser.press("header .primary");
     browser.sees("dialog", "blixard vm create");
+    browser.click("Add a volume");
+    browser.click("Add a port");
+    browser.select("preset", "both");
+    browser.click("Protection in detail");
     assert_usable(&browser, "form");
+
+    browser
+        .evaluate("location.href = '/manual/dashboard.md'")
+        .unwrap();
+    browser.sees("article h1", "Web dashboard");
+    assert_readable(&browser, "manual");
     assert_eq!(browser.errors(), [""; 0]);
 }
 
@@ -222,7 +240,7 @@ fn pages_follow_what_others_do_until_the_majority_is_lost() {
     let browser = Browser::open(&run(&friend, &first, "ui --node 1"));
     go(&browser, "vms/web/console", "needs the role operator");
     browser.sees(".user", "viewer");
-    browser.sees("header [aria-disabled=true]", "StopEditMove");
+    browser.sees("header [aria-disabled=true]", "StopEditMigrate");
 
     run(
         &env,
@@ -247,9 +265,9 @@ fn pages_follow_what_others_do_until_the_majority_is_lost() {
     browser.type_into(".terminal textarea", "through two nodes");
     browser.sees(".terminal", "through two nodes");
 
-    go(&browser, "nodes", "3 of 3 voters");
+    go(&browser, "nodes", "All 3 hosts are up");
     drop(third);
-    browser.sees(".banner.warn", "2 of 3 voters");
+    browser.sees(".banner.warn", "2 of 3 hosts are up");
     drop(second);
     browser.until("the lost majority", || {
         if browser.text(".banner.bad").is_empty() {
@@ -333,8 +351,8 @@ fn a_user_of_one_project_sees_only_that_project_until_the_role_expires() {
     // A name needs no project, and an image becomes one of the project.
     browser.press("header .primary");
     browser.fill("name", "web2");
-    browser.fill("memory", "256M");
-    browser.fill("disk", "3M");
+    browser.fill_quantity("Memory", "256 MiB");
+    browser.fill_quantity("Disk", "3 MiB");
     browser.submit();
     browser.sees("h1", "web2.shop");
     go(&browser, "images", "debian");
@@ -347,7 +365,7 @@ fn a_user_of_one_project_sees_only_that_project_until_the_role_expires() {
     go(&browser, "volumes", "No volumes");
     browser.press("header .primary");
     browser.fill("volume", "data");
-    browser.fill("size", "4M");
+    browser.fill_quantity("Size", "4 MiB");
     browser.submit();
 
     for (page, text) in [
@@ -362,7 +380,8 @@ fn a_user_of_one_project_sees_only_that_project_until_the_role_expires() {
         ("vms/web.shop/backups", "need a target"),
         ("volumes", "data.shop"),
         ("lans", "No LANs"),
-        ("tasks", "Recently"),
+        ("operations", "Recently"),
+        ("trash", "The trash is empty"),
         ("events", "web.shop"),
         ("nodes/1", "2 of 2"),
         ("settings", "2 of 2"),
@@ -391,7 +410,7 @@ fn an_admin_creates_the_first_project_and_gives_roles_in_it() {
 
     browser.click("Create project");
     browser.fill("name", "shop");
-    browser.fill("memory", "64");
+    browser.fill_quantity("Memory", "64 GiB");
     browser.fill("ports", "8000-8099");
     browser.sees("dialog", "create shop --memory 64G --ports 8000-8099");
     browser.submit();
@@ -400,7 +419,7 @@ fn an_admin_creates_the_first_project_and_gives_roles_in_it() {
     browser.click("Add user");
     browser.fill("id", &key_of(&TestEnv::new()));
     browser.click("shop");
-    browser.fill("ttl", "8h");
+    browser.fill_quantity("Ends after", "8 hours");
     browser.submit();
     browser.sees("table[aria-label=users]", "viewer in shop until");
     browser.click("Add rule");
@@ -439,7 +458,7 @@ fn pools_and_devices_are_added_used_and_removed() {
     run(&env, &node, "volume create data --size 8M");
     go(&browser, "volumes", "pool default");
     browser.press("[aria-label='Move data']");
-    browser.type_into("dialog [name=pool]", "fast");
+    browser.choose("[name=pool]", "fast");
     browser.submit();
     browser.sees("tbody", "pool fast");
 
@@ -478,7 +497,7 @@ fn a_policy_is_added_changed_and_deleted() {
     browser.click("Add policy");
     browser.fill("name", "prod");
     browser.fill("labels", "env=prod");
-    browser.fill("snapshots", "hourly:24");
+    browser.choose("[aria-label=Snapshots]", "every hour");
     browser.sees("dialog", "VMs that have these labels: 1");
     browser.sees(
         "dialog",
@@ -486,12 +505,12 @@ fn a_policy_is_added_changed_and_deleted() {
     );
     assert_usable(&browser, "policy-form");
     browser.submit();
-    browser.sees("tbody", "snapshots hourly:24");
+    browser.sees("tbody", "snapshots every hour (keeps 24 latest)");
 
     browser.press("[aria-label='Change prod']");
     browser.fill("replicas", "2");
     browser.submit();
-    browser.sees("tbody", "replicas 2, snapshots hourly:24");
+    browser.sees("tbody", "2 replicas, snapshots every hour");
     assert_usable(&browser, "policies");
     go(&browser, "vms/web", "replicas 2, from policy prod");
     // The fake hypervisor cannot read a disk.

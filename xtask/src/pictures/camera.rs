@@ -38,6 +38,7 @@ impl Camera {
         BufReader::new(output).read_line(&mut link)?;
 
         let browser = Chromium::start(DRIVER_PORT)?;
+        browser.devtools("Emulation.setScrollbarsHidden", &json!({ "hidden": true }))?;
         browser.open(link.trim())?;
         Ok(Self {
             browser,
@@ -97,7 +98,8 @@ fn script_of(step: &Step) -> String {
         ),
         Step::Click(text) => format!(
             "const all = [...document.querySelectorAll('button, summary, label strong, label.check')]; \
-             const found = all.findLast((element) => element.innerText.trim().startsWith({})); \
+             const found = all.findLast((element) => element.checkVisibility() \
+             && element.innerText.trim().startsWith({})); \
              found?.click(); return Boolean(found)",
             json!(text)
         ),

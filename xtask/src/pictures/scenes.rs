@@ -170,7 +170,7 @@ pub(super) const HEALTHY: &[Scene] = &[
     page(
         "pictures/vm.png",
         "vms/shop",
-        1150,
+        792,
         &[Click("10 min"), Until(HAS_HISTORY)],
     ),
 ];
@@ -186,7 +186,7 @@ pub(super) const OUTAGE: &[Scene] = &[
             Until("document.querySelector('.band.paths span')"),
         ],
         frame: Frame::Window,
-        window_height: 830,
+        window_height: 822,
     },
     dialog(
         "pictures/bring-back.png",
@@ -212,7 +212,7 @@ pub(super) const OUTAGE: &[Scene] = &[
 pub(super) const LAST_WRITES: Scene = page(
     "pictures/last-writes.png",
     "nodes",
-    800,
+    744,
     &[
         See("All 3 hosts are up"),
         Until("document.querySelectorAll('.last-writes').length === 2"),

@@ -30,7 +30,7 @@ const VMS: [(&str, &str); 6] = [
 /// Commands that follow the creation of the VMs.
 const COMMANDS: &[&str] = &[
     "vm delete old-test --yes",
-    "vm set shop --ha --rpo 5s --backup nas --label env=prod --publish 8080:80",
+    "vm set shop --ha --rpo 10s --backup nas --label env=prod --publish 8080:80",
     "vm set wiki --replicas 1 --backup nas --publish 8081:80",
     "vm set git --replicas 1",
     "volume create uploads --size 20G --replicas 1",
@@ -38,9 +38,10 @@ const COMMANDS: &[&str] = &[
     "volume attach uploads git",
     "vm snapshot create shop before-upgrade",
     "backup create shop",
-    "backup create wiki",
     "vm snapshot create shop new-catalog",
 ];
+/// Gives a disk some content, so that its snapshots and backups have a size.
+const FIRST_DATA: &str = "dd if=/dev/urandom of=/dev/vda bs=1M count=6 conv=fsync";
 /// Work of the guest of `shop`, so that its graphs show something: writes of random sizes, and requests to `web`.
 const WORKLOAD: &str = "(while true; do \
     dd if=/dev/urandom of=/dev/vda bs=64k count=$((RANDOM % 24)) seek=$((RANDOM % 8000)) conv=fsync; \
@@ -109,13 +110,16 @@ pub(super) fn populate(cluster: &mut Cluster) -> Result<()> {
         // The pin only chooses the first host. A pinned VM could neither migrate nor fail over.
         ask(cluster, &format!("vm set {name} --unset host"))?;
     }
+    for name in ["shop", "wiki", "git"] {
+        cluster.wait_for("the shell of a guest", |cluster| {
+            cluster.ask(CLOUD, &["vm", "exec", name, "--", FIRST_DATA])
+        })?;
+    }
     for line in COMMANDS {
         ask(cluster, line)?;
     }
     cluster.wait_for_protection(CLOUD, 1)?;
-    cluster.wait_for("the shell of the guest", |cluster| {
-        cluster.ask(CLOUD, &["vm", "exec", "shop", "--", WORKLOAD])
-    })?;
+    cluster.ask(CLOUD, &["vm", "exec", "shop", "--", WORKLOAD])?;
     Ok(())
 }
 

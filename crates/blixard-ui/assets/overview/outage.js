@@ -85,8 +85,13 @@ function part(title, items) {
   );
 }
 
+/** Returns true if the VM of an event has a later event of a kind. @type {(event: Api["EventView"], kind: string) => boolean} */
+const isFollowedBy = ({ vm, number }, kind) =>
+  state.events.some((later) => later.kind === kind && later.vm === vm && later.number > number);
+
 /** Describes the writes that a VM lacks after a failover. @type {(event: Api["EventView"], outage: Outage) => Content} */
-function missingWrites({ at, vm, failover }, outage) {
+function missingWrites(event, outage) {
+  const { at, failover } = event;
   const pointAt = failover?.point_at;
   if (failover && pointAt == null) return "It has no disk, so no data is lost.";
 
@@ -97,7 +102,7 @@ function missingWrites({ at, vm, failover }, outage) {
       : `It lacks at most ${duration(Math.max(1000, lostAt - pointAt))} of writes, those after ${time(pointAt)}.`;
   const host = hostName(outage.node);
   if (isAway(outage)) return `${gap} If ${host} returns, you get its last writes as a snapshot.`;
-  const isLeft = state.events.some((event) => event.kind === "last writes left" && event.vm === vm && event.at > at);
+  const isLeft = isFollowedBy(event, "last writes left");
   return [gap, isLeft && [` ${host} could make no snapshot of its last writes: see the `, trashLink(), "."]];
 }
 
@@ -105,7 +110,7 @@ function missingWrites({ at, vm, failover }, outage) {
 function cameBack(event, outage, saved) {
   const vm = vms().find(({ name }) => name === event.vm);
   // The snapshot of an earlier outage does not have the writes of this one.
-  const snapshot = isAway(outage) ? undefined : saved?.get(event.vm ?? "")?.at(-1);
+  const snapshot = isFollowedBy(event, "last writes saved") && saved?.get(event.vm ?? "")?.at(-1);
   return h(
     "li",
     [vmLink(event.vm ?? ""), " on ", nodeLink(event.node), " ", vm && badge(vmState(vm))],

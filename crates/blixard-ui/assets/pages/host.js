@@ -63,20 +63,16 @@ export function hostState(node) {
 
 /** Describes what `doctor` has found. @type {(findings: (Api["Finding"] & { node?: number | null })[]) => Content} */
 export function findingList(findings) {
-  const items = findings.slice(0, LISTED_MAX).map(({ about, severity, says, advice, node }) =>
-    h(
-      "li",
-      { class: severity === "failure" ? "bad" : "warn" },
-      icon("warn"),
+  const items = findings
+    .slice(0, LISTED_MAX)
+    .map(({ severity, says, advice, node }) =>
       h(
-        "div",
-        node != null && [nodeLink(node), ": "],
-        told(says),
-        // The advice on a silent host is to fail its VMs over and to remove it. Both need a majority.
-        advice && (hasMajority() || about !== "peer") && hint(told(advice)),
+        "li",
+        { class: severity === "failure" ? "bad" : "warn" },
+        icon("warn"),
+        h("div", node != null && [nodeLink(node), ": "], told(says), advice && hint(told(advice))),
       ),
-    ),
-  );
+    );
   return h("ul.findings", items.length ? items : h("li.good", icon("good"), "No problems found."));
 }
 

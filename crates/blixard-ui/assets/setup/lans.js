@@ -13,6 +13,7 @@ import { card, header, joined, loaded, nodeLink, nothingYet, someVms, tags, vmLi
 function openLanForm(lan) {
   openForm({
     title: lan ? `Change ${lan.name}` : "Add a LAN",
+    manual: "bridges.md",
     text: "A card in a LAN is connected to a bridge that its host has already.",
     fields: [
       field("Name", "name", { required: true, value: lan?.name, readonly: Boolean(lan) }),

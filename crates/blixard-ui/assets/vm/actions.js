@@ -82,7 +82,8 @@ function migrationText({ to, mode, disk_mib, expected_pause_ms: pauseMs, notes }
   const pause = pauseMs == null ? "" : ` after a pause of about ${pauseMs} ms`;
   return h(
     "p.banner.good",
-    `${start}${pause}. Its disks have ${mebibytes(disk_mib)}.`,
+    `${start}${pause}.`,
+    disk_mib > 0 && ` The data on ${mebibytes(disk_mib)} of disks is copied first.`,
     notes.map((note) => [" ", told(note), "."]),
   );
 }

@@ -270,7 +270,7 @@ pub(crate) fn go(browser: &Browser, section: &str) {
 }
 
 /// Opens a tab of a section.
-fn go_to_tab(browser: &Browser, section: &str, tab: &str) {
+pub(crate) fn go_to_tab(browser: &Browser, section: &str, tab: &str) {
     go(browser, section);
     follow(browser, "main .tabs", tab);
 }
@@ -291,7 +291,7 @@ fn follow(browser: &Browser, bar: &str, page: &str) {
 }
 
 /// Runs the command that the open dialog shows, in a shell, and closes the dialog.
-fn run_shown_command(env: &TestEnv, browser: &Browser) {
+pub(crate) fn run_shown_command(env: &TestEnv, browser: &Browser) {
     let line = browser.text("dialog .command code");
     let mut shell = env.command_of(
         "sh",
@@ -320,8 +320,7 @@ fn a_browser_walks_through_all_pages() {
         "#/",
         "scripts see no secret there"
     );
-    let host = nix::unistd::gethostname().unwrap().into_string().unwrap();
-    browser.sees(".banner", &format!("{host} leads"));
+    browser.sees(".banner", "Your host is up");
     browser.sees(".user", "admin");
     let _second = env.join(&first, "2");
     browser.sees(".picture", "office");
@@ -403,7 +402,7 @@ fn a_browser_walks_through_all_pages() {
     browser.press("[aria-label='Change the number of copies']");
     browser.type_into("[name=copies]", "\u{e013}");
     browser.submit();
-    browser.sees("dd:last-child", "3 nodes");
+    browser.sees("dd:last-child", "3 hosts");
     env.run(&[
         "image",
         "delete",
@@ -427,13 +426,13 @@ fn a_browser_walks_through_all_pages() {
     assert_eq!(browser.errors(), [""; 0]);
 
     drop(dashboard);
-    browser.sees("main", "check that `blixard ui` runs");
+    browser.sees("main", "check that blixard ui runs");
 }
 
 fn limit_and_pause_a_transfer(env: &TestEnv, browser: &Browser, first: &Node) {
     go_to_tab(browser, "hosts", "transfers");
     browser.press("[aria-label^='Set limits of'][aria-label$='(2)']");
-    browser.type_into("[name=down]", "128KiB/s");
+    browser.fill_quantity("Receiving", "128 KiB/s");
     browser.submit();
     browser.sees("table[aria-label=limits]", "128 KiB/s");
     // At this rate the copy takes longer than a test waits for any condition.
@@ -450,7 +449,7 @@ fn limit_and_pause_a_transfer(env: &TestEnv, browser: &Browser, first: &Node) {
         &first.address,
     ])
     .succeeds();
-    go(browser, "tasks");
+    go(browser, "operations");
     browser.sees("tbody", "Transfer of debian");
     browser.press("[aria-label^='Pause Transfer of debian to']");
     browser.sees("tbody", "Paused");
@@ -481,8 +480,8 @@ fn operate_a_vm(browser: &Browser) {
     browser.sees("dialog code", "--tpm");
     browser.click("Linux");
     browser.sees("dialog code", "--vcpus 1 --memory 1G --disk 10G --addr");
-    browser.fill("memory", "512M");
-    browser.fill("disk", "16M");
+    browser.fill_quantity("Memory", "512 MiB");
+    browser.fill_quantity("Disk", "16 MiB");
     browser.sees(
         "dialog code",
         "blixard vm create web --image debian --vcpus 1 --memory 512M --disk 16M --addr 127.0.0.1:",
@@ -498,7 +497,7 @@ fn operate_a_vm(browser: &Browser) {
 
     browser.press("main a[href='#/vms/web']");
     browser.press("[aria-label='Edit web']");
-    browser.fill("memory", "1G");
+    browser.fill_quantity("Memory", "1 GiB");
     browser.sees("dialog code", "blixard vm set web --memory 1G --addr");
     browser.sees("dialog .changes", "at the next start");
     browser.click("Save");
@@ -565,7 +564,7 @@ fn upload_an_image(env: &TestEnv, browser: &Browser) {
             .unwrap();
     }
     browser.sees("tbody", "own-disk");
-    go(browser, "tasks");
+    go(browser, "operations");
     browser.press("[aria-label='Dismiss Import of page']");
     browser.lacks("[aria-label='Dismiss Import of page']");
 }

@@ -1,9 +1,13 @@
 //! Containers in the dashboard: the pull of an image, the settings of a VM, and its update.
 
+use std::sync::{Arc, Mutex};
+
 use serde_json::json;
 
+use crate::dashboard::go;
 use crate::node_pulls::{answer, host_of, registry, start_node};
 use crate::program::dashboard::{Browser, Dashboard};
+use crate::program::registry::layer_of;
 use crate::proxy::Program;
 use crate::test_node::TestEnv;
 use crate::web_server::WebServer;
@@ -49,20 +53,25 @@ fn a_user_pulls_an_image_and_configures_and_updates_a_container() {
 
     browser.press("[aria-label='Create VM from disk']");
     browser.fill("name", "db");
-    browser.lacks(&format!("{SECTION}:not([hidden])"));
-    browser.click("pg-1");
+    browser.select("source", "container");
+    browser.fill("container", "pg-1");
     browser.press(&format!("{SECTION} summary"));
     browser.fill("env", "PASSWORD=hunter=2 \n\"KEY=a\\nb\"");
     browser.fill("entrypoint", "[]");
     browser.fill("command", &format!("echo\n{MARKUP}"));
-    browser.click("Mount a volume");
-    browser.type_into("dialog [aria-label='Folder 1']", "/my data");
+    browser.click("Add a volume");
+    browser.choose("[aria-label='Volume 1']", "data");
+    browser.fill_labelled("Path of volume 1", "/my data");
+    browser.click("Add a volume");
+    browser.fill_labelled("Name of volume 2", "logs");
+    browser.fill_quantity("Size of volume 2", "8 MiB");
+    browser.fill_labelled("Path of volume 2", "/logs");
     browser.submit();
     let mut settings = json!({
         "env": { "PASSWORD": "hunter=2 ", "KEY": "a\nb" },
         "entrypoint": [],
         "command": ["echo", MARKUP],
-        "mounts": { "data": "/my data" },
+        "mounts": { "data": "/my data", "logs": "/logs" },
     });
     assert_eq!(definition()["container"], settings);
 
@@ -93,5 +102,63 @@ fn a_user_pulls_an_image_and_configures_and_updates_a_container() {
     browser.submit();
     browser.sees("main dl", "pg-2");
     assert_eq!(definition()["container"], settings);
+    assert_eq!(browser.errors(), [""; 0]);
+}
+
+/// The registry has a containerDisk, because the conversion of layers needs Debian's packages.
+#[test]
+fn one_form_pulls_a_reference_and_creates_its_vm_with_a_volume_and_a_port() {
+    let env = TestEnv::new();
+    let (first_content, _) = registry(&env);
+    let served = Arc::new(Mutex::new(first_content));
+    let server = WebServer::start(&env, {
+        let served = served.clone();
+        move |request, _| answer(&served.lock().unwrap(), request)
+    });
+    let _node = start_node(&env, &server, 5, &[]);
+    let dashboard = Dashboard::start(&mut env.command(&["ui", "--no-open"]));
+    let browser = Browser::open(&dashboard.link);
+    let reference = format!("{}/disk", host_of(&server));
+    let open_form = |name: &str| {
+        go(&browser, "vms");
+        browser.press("header .primary");
+        browser.select("source", "container");
+        browser.fill("name", name);
+        browser.fill("container", &reference);
+        browser.sees("dialog code", &format!("create {name} --image {reference}"));
+    };
+    let view_of = |name| {
+        env.run(&["vm", "show", name, "-o", "json"])
+            .succeeds()
+            .json()
+    };
+
+    open_form("app");
+    browser.click("Add a volume");
+    browser.fill_labelled("Name of volume 1", "data");
+    browser.fill_quantity("Size of volume 1", "8 MiB");
+    browser.click("Add a port");
+    browser.fill_labelled("Host port 1", "18080");
+    browser.fill_labelled("Guest port 1", "80");
+    browser.sees("dialog code", "blixard volume create data --size 8M &&");
+    browser.submit();
+    let app = view_of("app");
+    assert_eq!(app["image"], "disk");
+    assert_eq!(app["options"]["volumes"][0]["size_mib"], 8);
+    assert_eq!(
+        app["options"]["network"]["publish"],
+        json!(["18080:80/tcp"])
+    );
+
+    // The same content is used again, and new content of the tag leaves the first image alone.
+    open_form("same");
+    browser.submit();
+    assert_eq!(view_of("same")["image"], "disk");
+    env.disk("layer/disk/system.img", 2);
+    let layers = [layer_of(&env.path("layer"))];
+    served.lock().unwrap().push("disk", &json!(null), &layers);
+    open_form("newer");
+    browser.submit();
+    assert_eq!(view_of("newer")["image"], "disk-2");
     assert_eq!(browser.errors(), [""; 0]);
 }

@@ -9,7 +9,7 @@ fn open_form(browser: &Browser, name: &str) {
     browser.press("header .primary");
     browser.type_into("[name=name]", name);
     browser.sees("dialog code", "--memory 1G");
-    browser.fill("disk", "16M");
+    browser.fill_quantity("Disk", "16 MiB");
 }
 
 #[test]
@@ -18,7 +18,7 @@ fn the_dashboard_has_no_traps() {
     let dashboard = Dashboard::start(&mut cluster.env.command(&["ui", "--no-open"]));
     let browser = Browser::open(&dashboard.link);
 
-    a_bare_number_is_a_size(&browser, &cluster);
+    a_new_vm_is_not_pinned(&browser, &cluster);
     a_pin_says_what_it_costs(&browser);
     a_vm_that_fits_nowhere_is_no_success(&browser);
     the_console_takes_the_keyboard_and_outlasts_its_tab(&browser);
@@ -29,11 +29,9 @@ fn the_dashboard_has_no_traps() {
     assert_eq!(browser.errors(), [""; 0]);
 }
 
-fn a_bare_number_is_a_size(browser: &Browser, cluster: &NamedCluster) {
+fn a_new_vm_is_not_pinned(browser: &Browser, cluster: &NamedCluster) {
     open_form(browser, "web");
-    browser.fill("memory", "2048");
-    browser.sees("dialog code", "--memory 2048M");
-    browser.fill("memory", "256");
+    browser.fill_quantity("Memory", "256 MiB");
     browser.sees("dialog code", "--memory 256M");
     browser.submit();
     let vm = cluster.run("vm show web -o json").json();
@@ -46,8 +44,7 @@ fn a_pin_says_what_it_costs(browser: &Browser) {
     browser.click("Placement");
     browser.type_into("[name=host]", "rack");
     browser.sees("dialog .banner.warn", "pinned VM stays on rack");
-    browser.click("HA and backups");
-    browser.type_into("[name=ha]", " ");
+    browser.select("preset", "ha");
     browser.sees("dialog code", "--ha");
     browser.click("Create");
     browser.sees("dialog [role=alert]", "HA cannot restart it elsewhere");
@@ -56,7 +53,7 @@ fn a_pin_says_what_it_costs(browser: &Browser) {
 
 fn a_vm_that_fits_nowhere_is_no_success(browser: &Browser) {
     open_form(browser, "huge");
-    browser.fill("memory", "4000G");
+    browser.fill_quantity("Memory", "4000 GiB");
     browser.sees("dialog .banner.warn", "o host has room for it");
     browser.submit();
     browser.sees("#notices .warn", "No host can take VM huge");

@@ -110,9 +110,9 @@ fn from_an_empty_cluster_to_a_shell_a_snapshot_a_move_and_a_restore() {
     browser.shell_prints(&format!("{}; {read}", write("new")), "NEW");
 
     let before = cluster.vm(1, "web").unwrap()["node"].clone();
-    browser.click("Move");
+    browser.click("Migrate");
     browser.sees("dialog", "The guest continues on");
-    browser.click("Move");
+    browser.click("Migrate");
     browser.is_told("VM web is on");
     assert_ne!(cluster.vm(1, "web").unwrap()["node"], before);
     browser.until("a new shell", || match browser.text(".terminal") {
@@ -137,6 +137,10 @@ fn from_an_empty_cluster_to_a_shell_a_snapshot_a_move_and_a_restore() {
     browser.shell_prints(read, "OLD");
 
     an_encrypted_backup_becomes_a_new_vm(&cluster, &browser);
+
+    browser.click("Details");
+    browser.sees(".graphs", "received");
+    browser.lacks(".graph.blank");
     assert_eq!(browser.errors(), [""; 0]);
 }
 
@@ -199,13 +203,13 @@ fn a_vm_of_a_lost_host_comes_back_from_its_backup() {
     let before = cluster.line("vm show wiki -o json").succeeds().json();
     cluster.kill(&[2]);
     kill_guests(&cluster.data_dir(2));
-    browser.sees(".outage", "vm recover wiki` continues from a backup on nas");
+    browser.sees(".outage", "wiki has a backup from");
     browser.click("Bring back");
     browser.sees("dialog table", "backup on nas");
-    browser.sees("dialog", "is still on, wiki runs twice");
+    browser.sees("dialog", "a VM would run twice");
     browser.type_into("[name=off]", " ");
-    browser.click("Bring back 1 VM");
-    browser.sees("dialog", "1 VM of 1 will run again");
+    browser.click("Bring back");
+    browser.sees("dialog", "wiki is back");
     browser.cancel();
     browser.sees(".outage", "1 VM came back");
     browser.sees(".outage .badge", "running");
@@ -222,4 +226,16 @@ fn a_vm_of_a_lost_host_comes_back_from_its_backup() {
     assert_eq!(after["node"], 1);
     assert_eq!(after["phase"], "running");
     assert!(after["options"]["next_backup_at"].is_u64(), "{after}");
+
+    // The overview and the page of the VM offer those writes.
+    browser.sees(".outage .last-writes", "snapshot before-failover-1");
+    assert!(!browser.text(".outage").contains("lacks"));
+    browser.press(".outage a[href='#/vms/wiki']");
+    browser.sees("h1", "wiki");
+    browser.press(".last-writes [aria-label='Clone before-failover-1']");
+    browser.submit();
+    browser.is_told("VM wiki-copy is ready");
+    browser.press(".last-writes [aria-label='Delete before-failover-1']");
+    browser.submit();
+    browser.lacks(".last-writes");
 }

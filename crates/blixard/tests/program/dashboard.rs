@@ -162,6 +162,58 @@ impl Browser {
         );
     }
 
+    /// Replaces the text of the field that has this label for screen readers.
+    #[track_caller]
+    pub(crate) fn fill_labelled(&self, label: &str, text: &str) {
+        self.type_into(
+            &format!("dialog [aria-label='{label}']"),
+            &format!("\u{e009}a\u{e000}{text}"),
+        );
+    }
+
+    /// Enters a quantity such as `512 MiB` as a number and a unit.
+    #[track_caller]
+    pub(crate) fn fill_quantity(&self, label: &str, quantity: &str) {
+        let (number, unit) = quantity.split_once(' ').unwrap();
+        self.fill_labelled(label, number);
+        self.choose(&format!("[aria-label='Unit of {label}']"), unit);
+    }
+
+    /// Chooses the option of a list whose text begins like this.
+    #[track_caller]
+    pub(crate) fn choose(&self, list: &str, text: &str) {
+        let script = format!(
+            "{{ const list = document.querySelector({}); \
+             list.value = [...list.options].find((option) => option.text.startsWith({})).value; \
+             list.dispatchEvent(new Event('input', {{ bubbles: true }})) }}",
+            json!(format!("dialog select{list}")),
+            json!(text)
+        );
+        self.until(list, || {
+            self.evaluate(&format!("(() => {script})()")).map(drop)
+        });
+    }
+
+    /// Selects a radio button.
+    #[track_caller]
+    pub(crate) fn select(&self, name: &str, value: &str) {
+        self.type_into(&format!("dialog [name='{name}'][value='{value}']"), " ");
+    }
+
+    /// Checks that the page shows no raw backtick, and calls no host by its number.
+    #[track_caller]
+    pub(crate) fn assert_plain_words(&self) {
+        let text = self.text("body");
+        assert!(!text.contains('`'), "a raw backtick in:\n{text}");
+        for number in 1..=3 {
+            let mention = format!("node {number}");
+            assert!(
+                !text.to_lowercase().contains(&mention),
+                "{mention} in:\n{text}"
+            );
+        }
+    }
+
     /// Waits until no element matches.
     #[track_caller]
     pub(crate) fn lacks(&self, selector: &str) {
@@ -228,13 +280,5 @@ impl Browser {
             .filter(|entry| entry["source"] != "network")
             .cloned()
             .collect()
-    }
-
-    /// Returns a screenshot as PNG.
-    pub(crate) fn screenshot(&self) -> Vec<u8> {
-        let text = self.send("GET", "/screenshot", &Value::Null).unwrap();
-        data_encoding::BASE64
-            .decode(text.as_str().unwrap().as_bytes())
-            .unwrap()
     }
 }

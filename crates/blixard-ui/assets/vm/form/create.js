@@ -24,7 +24,14 @@ import {
 } from "./fields.js";
 import { loadOffers } from "./lists.js";
 import { SECTIONS, valuesOf, withValues } from "./properties.js";
-import { followProtection, presetCards, presetObstacle, protectionNotes, protectionWarnings } from "./protection.js";
+import {
+  followProtection,
+  policyNote,
+  presetCards,
+  presetObstacle,
+  protectionNotes,
+  protectionWarnings,
+} from "./protection.js";
 import { createAsReleased } from "./released.js";
 import { firstSource, sourceCards, sourceFields, sourceOf } from "./source.js";
 import {
@@ -108,17 +115,6 @@ async function whyUnplaced(name) {
   }
 }
 
-/** Describes the policies that select a new VM, because they add to the protection in the form. @type {(definition: Definition, offers: Offers) => Content} */
-function policyNote({ name, labels = {} }, { policies }) {
-  const selecting = policies.filter(
-    (policy) =>
-      projectOf(policy.name) === projectOf(name) &&
-      Object.entries(policy.labels).every(([key, value]) => labels[key] === value),
-  );
-  const names = selecting.map((policy) => policy.name).join(", ");
-  return names && hint(`The VM also gets the protection of ${selecting.length > 1 ? "policies" : "policy"} ${names}.`);
-}
-
 /** Returns the action for the values of the form. @type {(typed: Values, file: File | undefined, offers: Offers) => Action<Content>} */
 function planOf(typed, file, offers) {
   const name = inProject(typed.name, typed.project);
@@ -188,7 +184,7 @@ function planOf(typed, file, offers) {
     notes: [
       protectionNotes(values, risks),
       warningList(pinWarnings(definition)),
-      policyNote(definition, offers) || null,
+      policyNote(definition, offers),
       source.note && hint(source.note),
     ],
     check,

@@ -3,6 +3,7 @@
 import { choice, command, openForm } from "../../actions.js";
 import { request } from "../../api.js";
 import { h } from "../../dom.js";
+import { sentence } from "../../format.js";
 import { errorText, told } from "../../text.js";
 import { hint } from "../../widgets.js";
 import { adjust } from "../work.js";
@@ -19,7 +20,14 @@ import {
 } from "./fields.js";
 import { loadOffers } from "./lists.js";
 import { PROPERTIES, valuesOf, withValues } from "./properties.js";
-import { followProtection, presetCards, presetObstacle, protectionNotes, protectionWarnings } from "./protection.js";
+import {
+  followProtection,
+  policyNote,
+  presetCards,
+  presetObstacle,
+  protectionNotes,
+  protectionWarnings,
+} from "./protection.js";
 
 /** @type {Record<Api["Applies"], string>} */
 const APPLIES = {
@@ -38,7 +46,7 @@ const differenceList = (differences) =>
     differences.map(({ property, from, to, applies, note }) =>
       h(
         "li",
-        h("strong", PROPERTIES.find(({ path }) => path === property)?.label ?? property),
+        h("strong", PROPERTIES.find(({ path }) => path === property)?.label.split(":")[0] ?? sentence(property)),
         ` ${from} → ${to} `,
         h("span.badge", { class: applies === "now" ? "good" : "warn" }, APPLIES[applies]),
         note && hint(told(note)),
@@ -100,7 +108,7 @@ export async function openEditForm(name, section) {
       }
       return {
         command: commandOf(["vm", "set", name], before, values, definition),
-        notes: [protectionNotes(values, risks), warningList(pinWarnings(definition))],
+        notes: [protectionNotes(values, risks), warningList(pinWarnings(definition)), policyNote(definition, offers)],
         check: () => put(true).then((view) => [differenceList(view.differences), warningsOf(view)]),
         run,
         result: (answer) => [changesMade(answer), warningList(risks)],

@@ -73,7 +73,7 @@ function flagsOf(property, before, text, isNew) {
   if (property.set === "none") return undefined;
   if (property.kind === "switch" || ["true", "false"].includes(text))
     return [text && text !== "false" ? name : `${name}=off`];
-  if (!text.trim()) return undefined;
+  if (!text.trim()) return property.ifEmptied;
   if (property.choices === "hosts") return flag(name, hostWord(text));
   if (!["words", "pairs", "lines", "variables"].includes(property.kind ?? "")) return flag(name, text.trim());
   const items = itemsOf(property, text);

@@ -16,6 +16,7 @@ import { retentionField, scheduleField, snapshotsField } from "../../pickers/sch
  * @property {"ha" | "backup"} [needs] Field without whose value it has no effect, and is hidden.
  * @property {string} [hint] Value that applies while the field is empty, or an example.
  * @property {import("../../actions.js").Choice[] | "hosts" | "targets" | "pools"} [choices]
+ * @property {string[]} [ifEmptied] Flags of `vm set` that remove its value.
  * @property {boolean} [isBoolean] True for a choice whose values are "true" and "false".
  * @property {boolean} [isOn] Value of a switch that the definition leaves out.
  * @property {boolean} [isInLan] True for a property of the card in the first LAN.
@@ -38,7 +39,7 @@ const onOrOff = (usual) => ({
 export const SECTIONS = {
   Size: [
     { path: "vcpus", label: "CPUs", flag: "vcpus", kind: "number", hint: "1" },
-    { path: "memory", label: "Memory", flag: "memory", hint: "512", scale: { ...SIZE, usual: "M" } },
+    { path: "memory", label: "Memory", flag: "memory", hint: "0.5", scale: SIZE },
     { path: "disks.size", label: "Disk", flag: "disk", hint: "as image", scale: SIZE },
     { path: "pool", label: "Pool", flag: "pool", kind: "choice", choices: "pools" },
   ],
@@ -148,11 +149,24 @@ export const SECTIONS = {
   ],
   Protection: [
     { path: "ha", label: "HA: restart on another host after a loss", flag: "ha", kind: "switch" },
-    { path: "replicas", label: "Replicas on other hosts", flag: "replicas", kind: "number" },
+    {
+      path: "replicas",
+      label: "Replicas on other hosts",
+      flag: "replicas",
+      kind: "number",
+      ifEmptied: ["--replicas", "0"],
+    },
     { path: "rpo", label: "RPO: how far a replica may lag", flag: "rpo", hint: "30", scale: SECONDS },
     { path: "max_loss", label: "Maximum data loss", flag: "max-loss", hint: "5", scale: MINUTES, needs: "ha" },
     { path: "priority", label: "HA priority", flag: "priority", kind: "number", hint: "0", needs: "ha" },
-    { path: "backup.target", label: "Back up to", flag: "backup", kind: "choice", choices: "targets" },
+    {
+      path: "backup.target",
+      label: "Back up to",
+      flag: "backup",
+      kind: "choice",
+      choices: "targets",
+      ifEmptied: ["--unset", "backup"],
+    },
     { path: "backup.every", label: "Backup schedule", flag: "every", picker: scheduleField("daily"), needs: "backup" },
     { path: "backup.keep", label: "Backup retention", flag: "keep", picker: retentionField, needs: "backup" },
     {
@@ -162,7 +176,13 @@ export const SECTIONS = {
       picker: scheduleField(""),
       needs: "backup",
     },
-    { path: "snapshots", label: "Snapshots", flag: "snapshots", picker: snapshotsField },
+    {
+      path: "snapshots",
+      label: "Snapshots",
+      flag: "snapshots",
+      picker: snapshotsField,
+      ifEmptied: ["--unset", "snapshots"],
+    },
     {
       path: "ignore_policies",
       label: "Ignore policies for",
@@ -179,7 +199,14 @@ export const SECTIONS = {
     },
   ],
   Placement: [
-    { path: "placement.node", label: "Pin it to a host", flag: "host", kind: "choice", choices: "hosts" },
+    {
+      path: "placement.node",
+      label: "Pin it to a host",
+      flag: "host",
+      kind: "choice",
+      choices: "hosts",
+      ifEmptied: ["--unset", "host"],
+    },
     {
       path: "placement.require",
       label: "Labels that its host needs",

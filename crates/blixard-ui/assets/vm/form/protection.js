@@ -7,10 +7,12 @@ import { icon } from "../../icons.js";
 import { preset } from "../../pickers/picker.js";
 import { replicaWarnings } from "../../pickers/resources.js";
 import { nightly } from "../../pickers/schedule.js";
-import { hostName, state } from "../../state.js";
+import { hostName, projectOf, state } from "../../state.js";
+import { hint } from "../../widgets.js";
 
 /** @typedef {import("./lists.js").Offers} Offers */
 
+const HELP_PAGE = "protection.md";
 /** Least number of voters of which one may fail. */
 const VOTERS_MIN = 3;
 
@@ -47,7 +49,8 @@ export function presetCards(values) {
       h("span.hint", text),
     ),
   );
-  return h("fieldset.picker.wide", h("legend", "Protection"), h("div.options", cards));
+  const help = h("a.hint", { href: `/manual/${HELP_PAGE}`, target: "_blank" }, "(which to choose?)");
+  return h("fieldset.picker.wide", h("legend", "Protection ", help), h("div.options", cards));
 }
 
 /** Returns the number of replicas that an empty field means. @param {Values} values */
@@ -102,4 +105,18 @@ export function protectionWarnings(values, offers, pools) {
 export function protectionNotes(values, warnings) {
   const all = [presetObstacle(values) ?? [], warnings].flat();
   return all.length > 0 && h("p.banner.warn", all.join(" "));
+}
+
+/** Describes the policies that select a VM, because they add to the protection in the form. @type {(definition: Definition, offers: Offers) => Content} */
+export function policyNote({ name, labels = {} }, { policies }) {
+  const selecting = policies.filter(
+    (policy) =>
+      projectOf(policy.name) === projectOf(name) &&
+      Object.entries(policy.labels).every(([key, value]) => labels[key] === value),
+  );
+  const names = selecting.map((policy) => policy.name).join(", ");
+  return (
+    selecting.length > 0 &&
+    hint(`The VM also gets the protection of ${selecting.length > 1 ? "policies" : "policy"} ${names}.`)
+  );
 }
