@@ -77,14 +77,14 @@ const FAINT_TEXTS: &str = r#"(() => {
         const [red, green, blue] = [...canvas.getImageData(0, 0, 1, 1).data].map((value) => linear(value / 255));
         return 0.2126 * red + 0.7152 * green + 0.0722 * blue + 0.05;
     };
-    const layers = (it) => (it ? [...layers(it.parentElement), getComputedStyle(it).backgroundColor] : []);
-    const hasText = (it) => [...it.childNodes].some((node) => node instanceof Text && node.data.trim());
-    const isFaint = (it) => {
-        const ratio = luminance(layers(it)) / luminance([...layers(it), getComputedStyle(it).color]);
+    const layers = (element) => (element ? [...layers(element.parentElement), getComputedStyle(element).backgroundColor] : []);
+    const hasText = (element) => [...element.childNodes].some((node) => node instanceof Text && node.data.trim());
+    const isFaint = (element) => {
+        const ratio = luminance(layers(element)) / luminance([...layers(element), getComputedStyle(element).color]);
         return Math.max(ratio, 1 / ratio) < 4.5;
     };
-    const all = [...document.querySelectorAll("body *")].filter((it) => it.offsetParent && hasText(it));
-    return all.filter(isFaint).map((it) => it.outerHTML);
+    const all = [...document.querySelectorAll("body *")].filter((element) => element.offsetParent && hasText(element));
+    return all.filter(isFaint).map((element) => element.outerHTML);
 })()"#;
 
 /// Requests the page of the manual to which the open page links.
@@ -392,7 +392,7 @@ fn a_user_of_one_project_sees_only_that_project_until_the_role_expires() {
     }
     go(&browser, "vms/web.shop", "Latest events");
     browser.lacks("header.page [aria-disabled]");
-    let refused = "performance.getEntriesByType('resource').filter((it) => it.responseStatus === 403).map((it) => it.name)";
+    let refused = "performance.getEntriesByType('resource').filter((entry) => entry.responseStatus === 403).map((entry) => entry.name)";
     assert_eq!(browser.evaluate(refused).unwrap(), json!([]));
     assert_eq!(browser.errors(), [""; 0]);
 

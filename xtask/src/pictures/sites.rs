@@ -30,7 +30,7 @@ const VMS: [(&str, &str); 6] = [
 /// Commands that follow the creation of the VMs.
 const COMMANDS: &[&str] = &[
     "vm delete old-test --yes",
-    "vm set shop --ha --rpo 10s --backup nas --label env=prod --publish 8080:80",
+    "vm set shop --ha --rpo 20s --backup nas --label env=prod --publish 8080:80",
     "vm set wiki --replicas 1 --backup nas --publish 8081:80",
     "vm set git --replicas 1",
     "volume create uploads --size 20G --replicas 1",
@@ -43,9 +43,9 @@ const COMMANDS: &[&str] = &[
 /// Gives a disk some content, so that its snapshots and backups have a size.
 const FIRST_DATA: &str = "dd if=/dev/urandom of=/dev/vda bs=1M count=6 conv=fsync";
 /// Work of the guest of `shop`, so that its graphs show something: writes of random sizes, and requests to `web`.
-const WORKLOAD: &str = "(while true; do \
-    dd if=/dev/urandom of=/dev/vda bs=64k count=$((RANDOM % 24)) seek=$((RANDOM % 8000)) conv=fsync; \
-    for _ in $(seq $((RANDOM % 12))); do wget -O /dev/null http://web.internal/; done; \
+const WORKLOAD: &str = "(until [ -e /tmp/stop ]; do \
+    dd if=/dev/urandom of=/dev/vda bs=64k count=$((RANDOM % 8)) seek=$((RANDOM % 8000)) conv=fsync; \
+    for _ in $(seq $((RANDOM % 20))); do wget -O /dev/null http://web.internal/; done; \
     sleep 4; done) >/dev/null 2>&1 </dev/null &";
 fn ask(cluster: &Cluster, line: &str) -> Result<String> {
     cluster.ask(CLOUD, &Vec::from_iter(line.split(' ')))
@@ -125,6 +125,8 @@ pub(super) fn populate(cluster: &mut Cluster) -> Result<()> {
 
 /// Kills the node of `rack` with all its guests.
 pub(super) fn lose_rack(cluster: &mut Cluster) -> Result<()> {
+    // On a busy machine, the replica may not catch up while the guest writes.
+    cluster.ask(CLOUD, &["vm", "exec", "shop", "--", "touch /tmp/stop"])?;
     cluster.wait_for_protection(CLOUD, 1)?;
     cluster.kill_host(RACK)
 }

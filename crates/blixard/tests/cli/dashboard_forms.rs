@@ -197,6 +197,7 @@ fn the_form_uploads_an_iso_and_a_refused_vm_leaves_no_volume() {
     let cluster = NamedCluster::founded();
     // A hybrid ISO has a boot sector too.
     let mut iso = vec![0; 1 << 20];
+    iso[..2].copy_from_slice(&[0xeb, 0x63]);
     iso[510..512].copy_from_slice(&[0x55, 0xaa]);
     iso[32769..32774].copy_from_slice(b"CD001");
     let file = cluster.env.write("installer.iso", iso);
@@ -214,7 +215,8 @@ fn the_form_uploads_an_iso_and_a_refused_vm_leaves_no_volume() {
     // The node can check this only once it has the image.
     browser.fill("vcpus", "9999");
     browser.click("Create");
-    browser.sees("dialog [role=alert]", "9999");
+    browser.sees("dialog:has([role=alert])", "Create");
+    assert!(cluster.ok("image list -o name").contains("installer"));
     assert_eq!(cluster.ok("volume list -o name"), "");
 
     browser.fill("vcpus", "1");
