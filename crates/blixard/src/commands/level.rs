@@ -91,12 +91,7 @@ impl LevelStatus {
                 .iter()
                 .filter(|hold| hold.reason == reason)
                 .collect();
-            let named = output::list(
-                nodes
-                    .iter()
-                    .take(NAMED_MAX)
-                    .map(|hold| hosts::mention(hold.node)),
-            );
+            let named = hosts::mention_all(nodes.iter().take(NAMED_MAX).map(|hold| hold.node));
             match nodes.len() {
                 0 => None,
                 1..=NAMED_MAX => Some(format!("{named} ({text})")),
@@ -147,7 +142,7 @@ mod tests {
         let text = |level| LevelStatus::new(LevelView { level }, &view).text();
         assert_eq!(
             text(1),
-            "level 1; level 2 waits for node 4, 5, 6, 7, 8, 9, 10, 11, 12, 13 and 2 more (older than 0.2.0), \
+            "level 1; level 2 waits for nodes 4, 5, 6, 7, 8, 9, 10, 11, 12, 13 and 2 more (older than 0.2.0), \
              node 1 (label feature-level), node 2 (no answer)"
         );
         assert_eq!(

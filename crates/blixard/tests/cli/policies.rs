@@ -81,7 +81,7 @@ fn a_policy_gives_what_a_vm_leaves_open_and_a_file_declares_it() {
     assert!(row.unwrap().starts_with("from policy prod"), "{status}");
 
     let answer = run(&env, "vm set db --ha=off").succeeds().stdout;
-    assert!(answer.ends_with("-> ha\n"), "{answer}");
+    assert!(answer.contains("ignore_policies: none -> ha"), "{answer}");
     run(&env, "vm set own --unset ignore-policy").succeeds();
     assert_eq!(inherited(&env, "db"), ["snapshots daily:7 prod"]);
     assert_eq!(inherited(&env, "own"), ["ha on prod"]);

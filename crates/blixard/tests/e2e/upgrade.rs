@@ -194,7 +194,7 @@ fn three_nodes_are_upgraded_under_load_and_one_steps_back() {
     let plan = NEW.run(&cluster, 1, "cluster upgrade").succeeds().stdout;
     println!("{plan}");
     assert!(
-        plan.contains(&format!("level {} waits for node 1, 2, 3", old_level + 1)),
+        plan.contains(&format!("level {} waits for nodes 1, 2, 3", old_level + 1)),
         "{plan}"
     );
     assert_eq!(plan.contains("3 to upgrade"), release.is_some(), "{plan}");

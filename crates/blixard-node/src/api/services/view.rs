@@ -637,7 +637,7 @@ fn refusals_text(verdicts: &[NodeVerdict]) -> String {
             .iter()
             .map(|verdict| format!("node {}: {}", verdict.node, verdict.verdict));
         return format!(
-            "no host can run it: {}",
+            "no node can run it: {}",
             words.collect::<Vec<_>>().join("; ")
         );
     }

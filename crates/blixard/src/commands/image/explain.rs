@@ -289,7 +289,7 @@ mod tests {
                     "the host does not answer: no other host can fetch it from there"
                 ),
                 (3, "wanted", "2 copies are to be kept; it is down"),
-                (4, "running", "a VM there waits for it; from nodes 1"),
+                (4, "running", "a VM there waits for it; from node 1"),
                 (
                     5,
                     "wanted",
@@ -298,7 +298,7 @@ mod tests {
                 (
                     6,
                     "running",
-                    "ahead of need: often started at site fra; from nodes 1"
+                    "ahead of need: often started at site fra; from node 1"
                 ),
                 (
                     7,
