@@ -6,7 +6,7 @@ import { quote } from "./format.js";
 import { icon } from "./icons.js";
 import { manualLink } from "./manual.js";
 import { hasMajority, may, projectOf, redraw, reloadAll } from "./state.js";
-import { errorText } from "./text.js";
+import { errorText, told } from "./text.js";
 
 /** Time for which the notice of a successful action stays. Warnings and errors stay until they are closed. */
 const NOTICE_MS = 12_000;
@@ -112,6 +112,9 @@ export function button(label, onclick, { subject, role = "operator", project, ki
   return h("button", attributes, picture && icon(picture), label);
 }
 
+/** For each button that acts at once: a function that asks first. @type {WeakMap<Described, () => void>} */
+export const confirmations = new WeakMap();
+
 /**
  * Describes a button that carries out an action at once.
  * @type {(label: string, subject: string, action: Action, picture?: import("./icons.js").IconName) => Described}
@@ -121,7 +124,7 @@ export function actionButton(label, subject, action, picture) {
     await action.run(() => {}).finally(reloadAll);
     notify(action.done ?? "Done.", action.command, "good");
   }
-  return button(label, run, {
+  const described = button(label, run, {
     subject,
     role: action.role,
     project: action.project,
@@ -129,6 +132,8 @@ export function actionButton(label, subject, action, picture) {
     picture,
     worksAlone: action.worksAlone,
   });
+  confirmations.set(described, () => openForm({ title: `${label} ${subject}?`, submit: label, plan: () => action }));
+  return described;
 }
 
 /**
@@ -159,10 +164,31 @@ addEventListener("click", ({ target }) => {
   }
 });
 
+/**
+ * Returns a sentence for each protection that a change would end.
+ * @type {(proposal: Api["Proposal"]) => Promise<string[]>}
+ */
+export async function endedProtections(proposal) {
+  try {
+    return await request("POST /v1/ended-protections", {}, proposal);
+  } catch (error) {
+    if (failureOf(error).kind === "unavailable") throw error;
+    // An older node lacks the route. The change itself gets any other refusal, in the words that fit it.
+    return [];
+  }
+}
+
+/** Restores a deleted VM or volume from its best entry, and never replaces present disks. @param {string} id */
+export async function restoreDeleted(id) {
+  const { replaces } = await request("POST /v1/trash/restore", {}, { entry: id });
+  if (replaces) throw new Error("this would replace present disks, so restore it on its own on the page Trash");
+  return request("POST /v1/trash/restore", {}, { entry: id, is_confirmed: true });
+}
+
 /** Returns the action that brings a deleted VM or volume back from the trash. @type {(id: string, name: string) => Action} */
 export const restoreFromTrash = (id, name) => ({
   command: command("trash", "restore", name),
-  run: () => request("POST /v1/trash/restore", {}, { entry: id, is_confirmed: true }),
+  run: () => restoreDeleted(id),
   done: `${name} is back from the trash.`,
   project: projectOf(name),
 });
@@ -172,6 +198,16 @@ export function openDialog(kind) {
   const attributes = { class: kind, "aria-labelledby": "dialog-title", onclose: () => (dialog.remove(), redraw()) };
   const dialog = /** @type {HTMLDialogElement} */ (element(h("dialog", attributes)));
   document.body.append(dialog);
+  return dialog;
+}
+
+/** Opens a dialog that stands in for a form while the node answers. @type {(title: string, text: string) => HTMLDialogElement} */
+export function openWaitingDialog(title, text) {
+  const dialog = openDialog();
+  const close = h("button", { type: "button", onclick: () => dialog.close() }, "Close");
+  const body = h("div.body", h("p", { role: "status" }, text));
+  patch(dialog, h("h2", { id: "dialog-title" }, title), body, h("div.buttons", close));
+  dialog.showModal();
   return dialog;
 }
 
@@ -201,15 +237,21 @@ export function openForm({ title, manual, text, fields, submit, isDestructive, i
   let status;
   /** @type {Content} */
   let notes;
+  /** Sentences about ended protections that the form shows. @type {string[]} */
+  let losses = [];
+  /** @type {string | undefined} */
+  let destructiveLabel;
   let hasInput = false;
   let isChecking = false;
   /** Ends when `onInput` has changed the fields, with its errors. @type {Promise<unknown[]>} */
   let changing = Promise.resolve([]);
 
   function draw() {
-    const confirm = h("button", { class: isDestructive ? "danger" : "primary", "aria-disabled": `${isBusy}` }, submit);
+    const kind = isDestructive || destructiveLabel || losses.length > 0 ? "danger" : "primary";
+    const confirm = h("button", { class: kind, "aria-disabled": `${isBusy}` }, destructiveLabel ?? submit);
     const buttons = h("div.buttons", close(isBusy ? "Close" : "Cancel"), confirm);
-    const foot = h("footer", h("div.status", { role: "status" }, status, notes), commandLine(line), buttons);
+    const warning = losses.length > 0 && h("p.banner.warn.losses", told(losses.join(" ")));
+    const foot = h("footer", h("div.status", { role: "status" }, warning, status, notes), commandLine(line), buttons);
     // A field of a closed section cannot show its problem.
     const reveal = (/** @type {Event} */ { target }) =>
       /** @type {Element} */ (target).closest("details")?.setAttribute("open", "");
@@ -255,19 +297,24 @@ export function openForm({ title, manual, text, fields, submit, isDestructive, i
     const own = ++version;
     line = action.command;
     notes = action.notes;
-    isChecking = Boolean(action.check);
+    destructiveLabel = action.destructiveLabel;
+    isChecking = Boolean(action.check ?? action.losses);
     draw();
     // Before any input, the user has made no mistake. So a refusal is only a note then.
     const refusal = (/** @type {Failure} */ error) =>
       hasInput ? problem(error) : h("p.banner.warn", errorText(error));
     async function check() {
-      const result = form().matches(":valid") ? await action.check?.().catch(refusal) : null;
+      const isValid = form().matches(":valid");
+      const result = isValid ? await action.check?.().catch(refusal) : null;
+      // A failure to list the losses shows when the form is submitted, which asks again.
+      const ended = isValid ? await action.losses?.().catch(() => []) : [];
       if (own !== version || isBusy) return;
       isChecking = false;
+      losses = ended ?? [];
       say(result);
     }
     clearTimeout(timer);
-    if (action.check) timer = setTimeout(check, checkAfterMs);
+    if (isChecking) timer = setTimeout(check, checkAfterMs);
   }
 
   /** @param {Event} event */
@@ -285,6 +332,15 @@ export function openForm({ title, manual, text, fields, submit, isDestructive, i
     say(null);
     try {
       if (stale) throw stale;
+      const shown = losses;
+      losses = (await action.losses?.()) ?? [];
+      if (losses.some((sentence) => !shown.includes(sentence))) {
+        // The user was faster than the check, or the cluster has changed since.
+        isBusy = false;
+        if (!dialog.open) throw new Error(`nothing is changed, because this needs a confirmation. ${losses.join(" ")}`);
+        notes = action.notes;
+        return say(h("p.hint", `Nothing is changed yet. Click ${submit} again to confirm.`));
+      }
       const answer = await action.run(say);
       if (action.result) {
         patch(dialog, heading, h("div.body", action.result(answer)), h("div.buttons", close("Close")));

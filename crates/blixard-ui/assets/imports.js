@@ -13,6 +13,7 @@ const POLL_MS = 500;
 const LEFT_TO_SERVER = ["address_not_allowed", "download_failed"];
 /** Marks a source as an image in a registry. Without a registry after it, the image is on Docker Hub. */
 export const REFERENCE = "docker://";
+export const IMAGE_NAME_LENGTH_MAX = 63;
 const ENDINGS = /(\.(qcow2|img|raw|iso|vmdk|vdi|vhdx?|ova|box|tar|zip|gz|xz|zst|bz2))+$/;
 
 /** @typedef {{ name: string, status: { step: string, bytes_done: number, bytes_total: number | null, failure: string | null } }} Import */
@@ -109,7 +110,10 @@ export const nameAfter = (path) =>
   (path.split(/[?#]/)[0].split("/").at(-1) ?? "")
     .toLowerCase()
     .replace(ENDINGS, "")
-    .replaceAll(/[^a-z0-9._-]/g, "-");
+    .replaceAll(/[^a-z0-9._-]/g, "-")
+    .replace(/^[^a-z0-9]+/, "")
+    .slice(0, IMAGE_NAME_LENGTH_MAX)
+    .replace(/[^a-z0-9]+$/, "");
 
 /** Returns the last part of a reference, with a tag other than the default. @param {string} reference */
 export const shortName = (reference) => nameAfter(reference.replace(/(:latest)?(@.*)?$/, ""));
@@ -155,14 +159,18 @@ export async function openImportForm() {
     plan(values, form) {
       const file = /** @type {HTMLInputElement} */ (form.elements.namedItem("file")).files?.[0];
       const [source, ifEmpty] = sourceOf(values, file);
-      const name = values.name || (values.source === ":reference" ? shortName(source) : nameAfter(source));
+      const derived = values.source === ":reference" ? shortName(source) : nameAfter(source);
+      // A container must not hide the cloud image of the same name.
+      const hidesImage = values.source === ":reference" && catalog.some((entry) => entry.name === derived);
+      const given = values.name || (hidesImage ? `${derived}-container` : "");
+      const name = given || derived;
       const checksum = (values.source === ":url" && values.checksum.trim()) || undefined;
       async function run(/** @type {(content: Content) => void} */ say) {
         if (!source) throw new Error(ifEmpty);
         const origin = values.source === ":file" && file ? file : { source, checksum };
         await importImage(name, origin, say, { isData: Boolean(values.data), project: values.project || undefined });
       }
-      const flags = [flag("--name", values.name), flag("--checksum", checksum), values.data && "--data"];
+      const flags = [flag("--name", given), flag("--checksum", checksum), values.data && "--data"];
       flags.push(flag("--project", values.project));
       return { command: command("image", "import", source || "FILE", flags), run, done: `Image ${name} is added.` };
     },

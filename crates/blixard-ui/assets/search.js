@@ -68,10 +68,18 @@ export function openSearch(pages) {
     }
     const matches = (/** @type {Entry} */ { name, detail }) =>
       words.every((word) => `${name} ${detail}`.toLowerCase().includes(word));
-    // Enter after the name of a VM must open its page, and not begin an action on it.
+    const isOnlyInDetail = (/** @type {Entry} */ entry) => Number(rank(entry) === 4);
+    // Enter after any part of the name of a VM must open its page, and not begin an action on it.
     const isAction = (/** @type {Entry} */ entry) => Number(Boolean(entry.run));
     const found = [...entries, ...actionsFor(words)].filter(matches);
-    return first(found, (a, b) => rank(a) - rank(b) || isAction(a) - isAction(b) || natural(a.name, b.name));
+    return first(
+      found,
+      (a, b) =>
+        isOnlyInDetail(a) - isOnlyInDetail(b) ||
+        isAction(a) - isAction(b) ||
+        rank(a) - rank(b) ||
+        natural(a.name, b.name),
+    );
   }
 
   /** @param {Entry} entry */

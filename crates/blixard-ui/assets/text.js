@@ -3,6 +3,7 @@
 // The API calls a host "node 2". Errors and events have `parts` that mark each such mention. Other fields are released
 // strings, which only `partsOf` reads. The page's own sentences and the texts of users never pass through `partsOf`.
 
+import { failureOf } from "./api.js";
 import { h } from "./dom.js";
 import { sentence } from "./format.js";
 import { hostName } from "./state.js";
@@ -47,6 +48,12 @@ export const errorText = (fault) => prose(join(capitalised(partsOfFault(fault)))
 
 /** Returns the message of an error, for use within the message of another error. @param {Fault} fault */
 export const messageOf = (fault) => join(partsOfFault(fault));
+
+/** Returns an error whose message ends with further sentences. @type {(error: unknown, remarks: string[]) => unknown} */
+export function withRemarks(error, remarks) {
+  if (remarks.length === 0) return error;
+  return new Error([messageOf(failureOf(error)).replace(/\.?$/, "."), ...remarks].join(" "));
+}
 
 /** Returns a released field, for use within the message of an error. @param {string} field */
 export const messageOfField = (field) => join(partsOf(field));

@@ -69,6 +69,10 @@ declare global {
     notes?: Content;
     /** Asks the node what the action would do. */
     check?: () => Promise<Content>;
+    /** Asks the node which protections the action ends. The action runs only after the form has shown these sentences. */
+    losses?: () => Promise<string[]>;
+    /** Label of the form's button, if the chosen values destroy data. */
+    destructiveLabel?: string;
     /** Least role. The default is operator. */
     role?: Role;
     /** Project in which that role suffices. */

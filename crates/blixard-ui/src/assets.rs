@@ -179,10 +179,6 @@ mod tests {
             "a login must not be able to renew itself",
         ),
         (
-            "POST /v1/ended-protections",
-            "it changes nothing; the command line builds its questions from the answer",
-        ),
-        (
             "POST /v1/logins/rotate",
             "the command then changes each running guest through ssh",
         ),

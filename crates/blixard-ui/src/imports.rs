@@ -240,7 +240,7 @@ impl Imports {
         if listed.get(&key).is_some_and(runs) {
             return Err(Fault::new(
                 FaultKind::Conflict,
-                format!("image {name} is being imported: see the tasks"),
+                format!("image {name} is being imported: see the page Operations"),
             ));
         }
         if listed.values().filter(|import| runs(import)).count() >= RUNNING_MAX {

@@ -1,6 +1,17 @@
 // One host, and the actions on hosts.
 
-import { actionButton, button, checkbox, command, confirmButton, field, flag, menu, openForm } from "../actions.js";
+import {
+  actionButton,
+  button,
+  checkbox,
+  command,
+  confirmButton,
+  field,
+  flag,
+  menu,
+  openForm,
+  endedProtections,
+} from "../actions.js";
 import { request, url } from "../api.js";
 import { historyCard } from "../chart.js";
 import { h } from "../dom.js";
@@ -161,6 +172,7 @@ function openRemoveForm(node) {
     isDestructive: true,
     plan: ({ force }) => ({
       command: command("host", "remove", hostWord(node), force && "--force"),
+      losses: () => endedProtections({ removed_node: node }),
       run: () =>
         request("POST /v1/nodes/{node}/remove", { node }, { force: Boolean(force) }).then(() => (location.hash = "#/")),
       done: `Host ${name} is removed.`,

@@ -1,12 +1,12 @@
 // Policies, which give HA, replicas, backups and snapshots to all VMs with certain labels.
 
-import { button, command, confirmButton, field, flag, openForm } from "../actions.js";
+import { button, command, confirmButton, endedProtections, field, flag, openForm } from "../actions.js";
 import { ALL_PROJECTS, needsUpgrade, request } from "../api.js";
 import { h } from "../dom.js";
 import { count, labels } from "../format.js";
 import { retentionText, scheduleText, splitSnapshots } from "../pickers/schedule.js";
 import { NAME, inProject, loadOwnProjects, projectChoice } from "../projects.js";
-import { projectOf, resource } from "../state.js";
+import { may, projectOf, resource } from "../state.js";
 import { table } from "../table.js";
 import { fieldsOf } from "../vm/form/fields.js";
 import { loadOffers } from "../vm/form/lists.js";
@@ -76,6 +76,21 @@ const fieldValues = (policy) => ({
   snapshots: policy?.snapshots ?? "",
 });
 
+/** Returns what a change of a policy deletes, although no protection ends. @type {(before: Policy, after: Policy) => string[]} */
+function deletionWarnings(before, after) {
+  const warnings = [];
+  const replicasOf = (/** @type {Policy} */ { ha, replicas = 0 }) => Math.max(replicas, ha ? 1 : 0);
+  if (replicasOf(after) < replicasOf(before)) warnings.push("Fewer replicas remove replicas that its VMs have.");
+  if (before.backup && after.backup && before.backup.keep !== after.backup.keep && may("admin")) {
+    warnings.push("The new retention also applies to the existing backups of its VMs, and may delete some.");
+  }
+  const retentionOf = (/** @type {Policy} */ { snapshots }) => splitSnapshots(snapshots ?? "")[1];
+  if (before.snapshots && after.snapshots && retentionOf(before) !== retentionOf(after)) {
+    warnings.push("The new retention may delete scheduled snapshots that its VMs have.");
+  }
+  return warnings;
+}
+
 /** @type {(before?: Policy, revision?: string) => Promise<void>} */
 async function openPolicyForm(before, revision) {
   const [offers, projects] = await Promise.all([loadOffers(), loadOwnProjects()]);
@@ -104,6 +119,12 @@ async function openPolicyForm(before, revision) {
       return {
         command: commandOf(before, definition),
         notes: protectionNotes(values, protectionWarnings(values, offers, [""])),
+        losses:
+          before &&
+          (async () => [
+            ...(await endedProtections({ policies: [definition] })),
+            ...deletionWarnings(before, definition),
+          ]),
         async check() {
           // The node would refuse a policy without any setting, which the user is about to choose.
           if (!settingsOf(definition)) return null;
@@ -142,6 +163,7 @@ function buttons({ definition, revision }) {
     button("Change", () => openPolicyForm(definition, revision), { subject: policy, project }),
     confirmButton("Delete", policy, effect, {
       command: command("policy", "delete", policy),
+      losses: () => endedProtections({ deleted_policies: [policy] }),
       run: () => request("DELETE /v1/policies/{policy}", { policy }),
       done: `Policy ${policy} is deleted.`,
       project,

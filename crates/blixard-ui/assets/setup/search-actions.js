@@ -1,5 +1,6 @@
 // The actions that the search offers. They are the buttons of the pages, so the same roles and checks apply.
 
+import { confirmations } from "../actions.js";
 import { backUpButton, targetButton } from "../pages/backups.js";
 import { hostButtons, joinButton } from "../pages/host.js";
 import { rebalanceButton } from "../pages/hosts.js";
@@ -28,7 +29,8 @@ function entriesOf(content, detail) {
   if (content.tag !== "button") return entriesOf(content.children, detail);
 
   const { onclick, "aria-label": label, "aria-disabled": isDisabled } = content.attributes;
-  const run = /** @type {() => void} */ (onclick);
+  // A few letters and Enter must not change the cluster.
+  const run = confirmations.get(content) ?? /** @type {() => void} */ (onclick);
   return isDisabled ? [] : [{ picture: "start", name: String(label || content.key), detail, run }];
 }
 

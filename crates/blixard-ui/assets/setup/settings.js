@@ -1,12 +1,13 @@
 // Settings of the cluster, its join tokens and recipients, and the theme of this browser.
 // @ts-nocheck
 
-import { button, choice, command, confirmButton, field, openForm } from "../actions.js";
+import { button, choice, command, commandLine, confirmButton, endedProtections, field, openForm } from "../actions.js";
 import { request } from "../api.js";
 import { h } from "../dom.js";
 import { count } from "../format.js";
 import { may, resource, state } from "../state.js";
 import { table } from "../table.js";
+import { prose } from "../text.js";
 import { badge, card, facts, header, loaded, moment, toolCard } from "../widgets.js";
 import { recipientsCard } from "./notifications.js";
 
@@ -14,6 +15,7 @@ import { recipientsCard } from "./notifications.js";
 function setting(name, value, input, words) {
   const plan = (values) => ({
     command: command(words, values[name]),
+    losses: name === "voters" ? () => endedProtections({ voters: Number(values.voters) }) : undefined,
     async run() {
       // The request replaces all settings, so the others must be current.
       const { settings } = await request("GET /v1/cluster", { digest: false });
@@ -68,7 +70,16 @@ function openTokenForm() {
     plan: ({ ttl, uses }) => ({
       command: command("cluster", "token", "create", "--ttl", ttl, "--uses", uses),
       run: () => request("POST /v1/tokens", {}, { ttl_ms: LIFETIMES_MS[ttl], uses: Number(uses) }),
-      result: ({ ticket }) => [h("p", "Keep this ticket secret. It cannot be shown again."), h("code", ticket)],
+      result: ({ ticket }) => [
+        h("p", "Keep this ticket secret. It cannot be shown again."),
+        commandLine(ticket),
+        h(
+          "p",
+          prose(
+            'Before the first start of the new host, put the ticket into its `/etc/blixard/blixard.toml`, as `join = "TICKET"`.',
+          ),
+        ),
+      ],
     }),
   });
 }

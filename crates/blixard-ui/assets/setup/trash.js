@@ -1,13 +1,23 @@
 // The trash: deleted VMs and volumes, replaced disks and dropped replicas that the hosts still have.
 
-import { button, command, confirmButton, field, flag, openForm } from "../actions.js";
+import {
+  button,
+  checkbox,
+  command,
+  confirmButton,
+  field,
+  flag,
+  openForm,
+  openWaitingDialog,
+  restoreDeleted,
+} from "../actions.js";
 import { ALL_PROJECTS, failureOf, request } from "../api.js";
 import { h } from "../dom.js";
 import { bytes, count, duration, sum, time } from "../format.js";
 import { NAME, inProject } from "../projects.js";
 import { hostName, projectOf, resource } from "../state.js";
 import { table } from "../table.js";
-import { messageOf, told } from "../text.js";
+import { messageOf, plainSentence, told, withRemarks } from "../text.js";
 import { card, header, hint, loaded, moment, nodeLink, nothingYet } from "../widgets.js";
 
 /** @typedef {Api["TrashEntry"]} Entry */
@@ -30,6 +40,15 @@ const nameOf = ({ disks: [first], id }) => first?.name ?? id;
 const projectOfEntry = (entry) => projectOf(nameOf(entry));
 
 /** @param {Entry} entry */
+const diskIdOf = ({ disks: [first], id }) => first?.id ?? id;
+
+/** Returns a warning for a replica whose original is in the trash too. @type {(entry: Entry, all: Entry[]) => string | false} */
+const replicaWarning = (entry, all) =>
+  entry.reason === "dropped" &&
+  all.some((other) => other.reason === "deleted" && diskIdOf(other) === diskIdOf(entry)) &&
+  "This copy may lack the last writes and snapshots. The trash also has the original.";
+
+/** @param {Entry} entry */
 function kindOf({ disks: [first, ...others] }) {
   const kind = first?.is_volume ? "volume" : first?.name ? "VM" : "disk";
   return others.length ? `${kind}, with ${others.map(({ name, id }) => name ?? id).join(", ")}` : kind;
@@ -39,9 +58,10 @@ function kindOf({ disks: [first, ...others] }) {
 function restoreText({ disk, node, content_at, replaces, silent_node, notes = [] }) {
   const content = `its content of ${time(content_at)}, on ${hostName(node)}.`;
   const kind = disk.is_volume ? "Volume" : "VM";
+  const snapshots = !disk.is_volume && " Snapshots in the entry that the VM no longer has may be deleted.";
   return [
     replaces
-      ? h("p.banner.warn", `${kind} ${disk.name} exists. Its present disks are replaced with ${content}`)
+      ? h("p.banner.warn", `${kind} ${disk.name} exists. Its present disks are replaced with ${content}`, snapshots)
       : h("p.banner.good", `${kind} ${disk.name} comes back with ${content}`),
     silent_node != null &&
       !disk.is_volume &&
@@ -50,23 +70,47 @@ function restoreText({ disk, node, content_at, replaces, silent_node, notes = []
   ];
 }
 
-/** @param {Entry} entry */
-function openRestoreForm(entry) {
+/** @type {(entry: Entry, all: Entry[]) => Promise<void>} */
+async function openRestoreForm(entry, all) {
   const oldName = nameOf(entry);
+  const title = `Restore ${oldName}`;
+  /** @type {(name: string | null, isConfirmed: boolean) => Promise<Api["RestoredView"]>} */
+  const restore = (name, is_confirmed) =>
+    request("POST /v1/trash/restore", {}, { entry: entry.id, name, is_confirmed });
+
+  // The form depends on the plan, which takes seconds while a host is silent. The form's check shows a refusal.
+  const waiting = openWaitingDialog(title, "Asking the hosts…");
+  const shown = await restore(null, false).catch(() => undefined);
+  if (!waiting.open) return;
+  waiting.close();
+
+  const silentHost = shown?.silent_node != null && !shown.disk.is_volume && hostName(shown.silent_node);
+  const warning = replicaWarning(entry, all);
+  const offBox =
+    silentHost && h("div.wide.banner.warn", checkbox(`I have made sure that ${silentHost} is off.`, "off"));
+  const nameField = field("Under another name", "name", { placeholder: `no, as ${oldName}`, ...NAME });
   openForm({
-    title: `Restore ${oldName}`,
+    title,
     manual: "trash.md",
     text: !entry.disks[0]?.is_volume && "A restored VM stays off until you start it.",
-    fields: field("Under another name", "name", { placeholder: `no, as ${oldName}`, ...NAME }),
-    submit: "Restore",
+    fields: shown?.replaces ? offBox : [nameField, offBox],
+    submit: shown?.replaces ? "Replace" : "Restore",
+    isDestructive: Boolean(shown?.replaces),
     plan(values) {
       const name = inProject(values.name, projectOfEntry(entry)) || null;
-      const restore = (/** @type {boolean} */ is_confirmed) =>
-        request("POST /v1/trash/restore", {}, { entry: entry.id, name, is_confirmed });
+      async function run() {
+        if (silentHost && !values.off) throw new Error(`make sure that ${silentHost} is off, and confirm that`);
+        const { replaces, silent_node, disk } = await restore(name, false);
+        if ((replaces && !shown?.replaces) || (silent_node != null && !disk.is_volume && !silentHost)) {
+          throw new Error("the cluster has changed, so this needs a confirmation: open this form again");
+        }
+        await restore(name, true);
+      }
       return {
         command: command("trash", "restore", entry.id, flag("--name", name)),
-        check: async () => restoreText(await restore(false)),
-        run: () => restore(true),
+        notes: [warning && h("p.banner.warn", warning), shown?.replaces && restoreText(shown)],
+        check: shown?.replaces ? undefined : async () => restoreText(await restore(name, false)),
+        run,
         done: `${name ?? oldName} is back from the trash.`,
       };
     },
@@ -108,21 +152,35 @@ const deleteButton = (entries, subject) =>
 /** @param {Entry[]} entries */
 function bulkButtons(entries) {
   const subject = count(entries.length, "item");
-  /** @param {Entry} entry */
-  async function restoreDeleted({ id: entry }) {
-    const { replaces } = await request("POST /v1/trash/restore", {}, { entry });
-    if (replaces) throw new Error("this would replace present disks, so restore it on its own");
-    await request("POST /v1/trash/restore", {}, { entry, is_confirmed: true });
-  }
+  // A VM with a replica has several entries. Given the id of its disk, the node chooses the best one.
+  const distinct = [...new Map(entries.map((entry) => [diskIdOf(entry), entry])).values()];
   // A VM gets only those of its volumes back that exist by then.
-  const ordered = entries.toSorted((a, b) => Number(b.disks[0]?.is_volume) - Number(a.disks[0]?.is_volume));
+  const ordered = distinct.toSorted((a, b) => Number(b.disks[0]?.is_volume) - Number(a.disks[0]?.is_volume));
+  const done = `Restored ${count(distinct.length, "item")}.`;
+  /** @type {string[]} */
+  const notes = [];
+  /** @param {Entry} entry */
+  async function restoreOne(entry) {
+    const restored = await restoreDeleted(diskIdOf(entry));
+    notes.push(
+      ...(restored.notes ?? []).map((note) => `${nameOf(entry)}: ${plainSentence(note).replace(/\.?$/, ".")}`),
+    );
+  }
+  async function run() {
+    try {
+      await forEachEntry(ordered, restoreOne);
+    } catch (error) {
+      throw withRemarks(error, notes);
+    }
+  }
   const restore = {
-    command: ordered.map(({ id }) => command("trash", "restore", id)).join("\n"),
-    run: () => forEachEntry(ordered, restoreDeleted),
-    done: `Restored ${subject}.`,
+    command: ordered.map((entry) => command("trash", "restore", diskIdOf(entry))).join("\n"),
+    run,
+    done,
+    warning: () => notes.length > 0 && [done, ...notes].join(" "),
     project: projectOfEntry(entries[0]),
   };
-  const text = `${entries.map(nameOf).join(", ")}. Restored VMs stay off until you start them.`;
+  const text = `${distinct.map(nameOf).join(", ")}. Each comes back from its best entry. Restored VMs stay off until you start them.`;
   return [confirmButton("Restore", subject, text, restore, true), deleteButton(entries, subject)];
 }
 
@@ -138,9 +196,16 @@ const emptyButton = (entries) =>
 /** @param {Entry} entry */
 const expiry = ({ expires_at }) => (expires_at == null ? "never" : `in ${duration(expires_at - Date.now())}`);
 
+/** @type {(entry: Entry, all: Entry[]) => Content} */
+function reasonOf(entry, all) {
+  const warning = replicaWarning(entry, all);
+  return [REASONS[entry.reason], warning && hint(warning)];
+}
+
 /** @type {Page} */
 export function trashPage(signal) {
   const trash = resource(() => request("GET /v1/trash"), signal, { afterMs: () => RELOAD_MS });
+  const all = () => trash.value?.entries ?? [];
   const list = table({
     name: "trash",
     key: (/** @type {Entry} */ entry) => entry.id,
@@ -149,7 +214,7 @@ export function trashPage(signal) {
     selected: bulkButtons,
     columns: [
       ["Name", nameOf, (entry) => [h("span.name", nameOf(entry)), hint(kindOf(entry))]],
-      ["Reason", (entry) => REASONS[entry.reason]],
+      ["Reason", (entry) => REASONS[entry.reason], (entry) => reasonOf(entry, all())],
       ["Host", (entry) => hostName(entry.node), (entry) => nodeLink(entry.node)],
       ["Content of", (entry) => entry.content_at, (entry) => moment(entry.content_at)],
       ["Size", (entry) => entry.bytes, (entry) => h("span.whole", bytes(entry.bytes))],
@@ -158,7 +223,10 @@ export function trashPage(signal) {
         "Actions",
         null,
         (entry) => [
-          button("Restore", () => openRestoreForm(entry), { subject: nameOf(entry), project: projectOfEntry(entry) }),
+          button("Restore", () => openRestoreForm(entry, all()), {
+            subject: nameOf(entry),
+            project: projectOfEntry(entry),
+          }),
           deleteButton([entry], nameOf(entry)),
         ],
       ],
@@ -170,7 +238,7 @@ export function trashPage(signal) {
     list(entries.toReversed()),
   ];
   return () => {
-    const entries = trash.value?.entries ?? [];
+    const entries = all();
     return [
       header("Trash", command("trash", "list"), entries.length > 0 && emptyButton(entries)),
       card(null, loaded(trash, content)),

@@ -8,19 +8,21 @@ import { loadCatalog } from "../../imports.js";
 import { preset } from "../../pickers/picker.js";
 import { inMib } from "../../pickers/quantity.js";
 import { NAME, imageNameIn, inProject, loadOwnProjects, projectChoice } from "../../projects.js";
-import { hostName, may, nodes, pause, projectOf, vms } from "../../state.js";
-import { clause } from "../../text.js";
+import { DEFAULT_PROJECT, hostName, may, nodes, pause, projectOf, vms } from "../../state.js";
+import { clause, withRemarks } from "../../text.js";
 import { hint } from "../../widgets.js";
 import {
   FURTHER_SECTIONS,
   changed,
+  chosenDefaults,
   commandOf,
   fieldsOf,
   pinWarnings,
   sectionOf,
-  shownValues,
+  showApplicable,
   warningList,
   warningsOf,
+  withExemptions,
 } from "./fields.js";
 import { loadOffers } from "./lists.js";
 import { SECTIONS, valuesOf, withValues } from "./properties.js";
@@ -51,6 +53,8 @@ const PLACEMENT_TRIES = 4;
 const PLACEMENT_POLL_MS = 500;
 /** Fields after whose change the node may suggest other sizes and hardware. */
 const SOURCE_FIELDS = ["source", "image", "iso", "container", "os"];
+/** Stands in a dry run for an image that the cluster has yet to get. */
+const ABSENT_IMAGE = "not-yet-imported";
 /** Properties that the choice of the source and the field Volumes set. */
 const SET_ELSEWHERE = ["cdrom", "volume", "mounts"];
 /** @type {[string, string][]} */
@@ -66,6 +70,9 @@ const without = (values, names) => Object.fromEntries(Object.entries(values).fil
 const fieldValues = (definition) => without(valuesOf(definition), SET_ELSEWHERE);
 
 const EMPTY = fieldValues({ name: "", image: "" });
+
+/** @param {Values} values */
+const projectOfForm = ({ name, project }) => projectOf(inProject(name || "NAME", project));
 
 /** Asks the node for the values that suit a source and a system. A node of 0.3.0 has none. @type {(source: Source, system: string, catalog: import("../../imports.js").CatalogEntry[]) => Promise<Values | undefined>} */
 async function suitedValues({ image, isCd, isContainer, provide }, system, catalog) {
@@ -115,15 +122,35 @@ async function whyUnplaced(name) {
   }
 }
 
-/** Returns the action for the values of the form. @type {(typed: Values, file: File | undefined, offers: Offers) => Action<Content>} */
-function planOf(typed, file, offers) {
+/**
+ * Returns a definition with the final name of its image. An installer has a drive of its own only while the definition
+ * lists none, so it becomes the first of the listed drives.
+ * @type {(definition: Definition, image: string) => Definition}
+ */
+function withImage(definition, image) {
+  const cds = definition.hardware?.cds?.map((drive) => (drive.image === definition.image ? { image } : drive)) ?? [];
+  if (!definition.cdrom || cds.length === 0) return { ...definition, image };
+  if (cds.every((drive) => drive.image !== image)) cds.unshift({ image });
+  return { ...definition, image, hardware: { ...definition.hardware, cds } };
+}
+
+/**
+ * Returns the action for the values of the form.
+ * @param {Values} typed
+ * @param {HTMLFormElement} form
+ * @param {{ offers: Offers, catalog: import("../../imports.js").CatalogEntry[], leftovers: import("./volumes.js").Leftovers }} context
+ * @returns {Action<Content>}
+ */
+function planOf(typed, form, { offers, catalog, leftovers }) {
+  const file = /** @type {HTMLInputElement} */ (form.elements.namedItem("file")).files?.[0];
   const name = inProject(typed.name, typed.project);
-  const project = projectOf(name);
+  const project = projectOfForm(typed);
   // Only an operator of the whole cluster adds images that all projects share.
-  const source = sourceOf(typed, offers.images, { file, project: may("operator") ? undefined : project });
+  const source = sourceOf(typed, offers.images, { file, catalog, project: may("operator") ? undefined : project });
   // The hidden fields keep what the user has typed for another source.
   const unused = source.isContainer ? [] : SECTIONS.Container.map(({ flag }) => flag);
-  const values = without(shownValues(EMPTY, typed), unused);
+  const values = without(showApplicable(form, inProject(typed.name || "NAME", project), EMPTY, typed, offers), unused);
+  const chosen = chosenDefaults(EMPTY, values);
   const volumes = volumesOf(values.volumes, project, offers, source.isContainer);
   const definition = withValues({ name, image: source.image, cdrom: source.isCd }, changed(EMPTY, values), values);
   const start = Boolean(values.start);
@@ -131,19 +158,24 @@ function planOf(typed, file, offers) {
 
   /** @type {(image: string, attached: typeof volumes, isDryRun: boolean) => Promise<Api["DefinedView"]>} */
   function put(image, attached, isDryRun) {
-    const body = { definition: withVolumes({ ...definition, image }, attached), only_new: true, start };
-    return request("PUT /v1/definitions/{name}", { name }, { ...body, dry_run: isDryRun });
+    const body = { definition: withVolumes(withImage(definition, image), attached), only_new: true, start };
+    // A node without policies may not know the chosen defaults.
+    const chosen_defaults = offers.policies.length > 0 ? chosen : undefined;
+    return request("PUT /v1/definitions/{name}", { name }, { ...body, chosen_defaults, dry_run: isDryRun });
   }
 
   async function check() {
     if (vms().some((vm) => vm.name === name)) throw new Error(`a VM named ${name} exists: choose another name`);
-    const existingVolumes = await checkVolumes(volumes);
-    if (source.missing || source.provide) return null;
+    const existingVolumes = await checkVolumes(volumes, project, leftovers);
+    if (source.missing) return null;
     try {
-      const view = await put(await imageNameIn(project, source.image, offers.images), existingVolumes, true);
+      const image = source.provide ? ABSENT_IMAGE : await imageNameIn(project, source.image, offers.images);
+      const view = await put(image, existingVolumes, true);
       return [warningsOf(view), warningList(roomWarnings(view.definition))];
     } catch (error) {
       if (needsUpgrade(error)) return null;
+      // The node has accepted all that it checks before it looks for the image.
+      if (source.provide && failureOf(error).kind === "not_found") return null;
       throw error;
     }
   }
@@ -162,10 +194,14 @@ function planOf(typed, file, offers) {
   async function run(say) {
     const obstacle = source.missing ?? presetObstacle(values) ?? (definition.ha ? pinWarnings(definition)[0] : null);
     if (obstacle) throw new Error(obstacle);
-    // A mistake in the form must show before a long download.
+    // The mistakes that need no image to be found must show before a long download.
     await check();
     const image = (await source.provide?.(say)) ?? (await imageNameIn(project, source.image, offers.images));
-    await createWithVolumes(volumes, () => create(image));
+    try {
+      await createWithVolumes(volumes, leftovers, () => create(image));
+    } catch (error) {
+      throw withRemarks(error, source.provide ? [`The cluster keeps the image ${image} for the next try.`] : []);
+    }
 
     const verdicts = await whyUnplaced(name);
     const tab = source.isContainer ? "log" : source.isCd || !values.login ? "screen" : "shell";
@@ -177,7 +213,7 @@ function planOf(typed, file, offers) {
   const words = ["vm", "create", name || "NAME", ...source.flags];
   const lastWords = [...volumeFlags(volumes), ...(start ? [] : ["--no-start"])];
   // A file names a container by its reference too.
-  const written = withVolumes({ ...definition, image: source.flags[1] }, volumes);
+  const written = withExemptions(withVolumes(withImage(definition, source.flags[1]), volumes), chosen, offers);
   const commands = [source.command ?? [], volumeCommands(volumes), commandOf(words, EMPTY, values, written, lastWords)];
   return {
     command: commands.flat().join(" &&\n"),
@@ -211,6 +247,9 @@ export async function openCreateForm(wanted) {
   const edited = [];
   /** Number of the last question for suggestions. An answer to an earlier one is dropped. */
   let asked = 0;
+  const context = { offers, catalog: wholeCatalog, leftovers: new Set() };
+  /** Project whose volumes the form offers. */
+  let project = DEFAULT_PROJECT;
 
   openForm({
     title: "Create a VM",
@@ -225,7 +264,7 @@ export async function openCreateForm(wanted) {
         ? h("div.not-for-container", choice("Operating system", "os", SYSTEMS))
         : hint("The cluster suggests sizes and hardware only after its upgrade, so check them here."),
       h("div.fields.wide.narrow", fieldsOf("Size", initial, offers)),
-      volumesField(offers),
+      volumesField(offers, () => project),
       fieldsOf("Network", { publish: initial.publish }, offers),
       presetCards(initial),
       sectionOf("Protection", further, offers),
@@ -246,8 +285,12 @@ export async function openCreateForm(wanted) {
       if (suggested && own === asked) preset(form, without(suggested, kept));
     },
     plan(values, form) {
-      const file = /** @type {HTMLInputElement} */ (form.elements.namedItem("file")).files?.[0];
-      return planOf(values, file, offers);
+      if (project !== projectOfForm(values)) {
+        project = projectOfForm(values);
+        // This draws the field again.
+        preset(form, { volumes: values.volumes });
+      }
+      return planOf(values, form, context);
     },
   });
 }

@@ -1,22 +1,25 @@
 // The forms that change a VM, and that update a container. The node checks them while the user types.
 
-import { choice, command, openForm } from "../../actions.js";
+import { choice, command, endedProtections, openForm } from "../../actions.js";
 import { request } from "../../api.js";
 import { h } from "../../dom.js";
 import { sentence } from "../../format.js";
 import { errorText, told } from "../../text.js";
 import { hint } from "../../widgets.js";
+import { drivesOf } from "../disks.js";
 import { adjust } from "../work.js";
 import {
   FURTHER_SECTIONS,
   changed,
+  chosenDefaults,
   commandOf,
   fieldsOf,
   pinWarnings,
   sectionOf,
-  shownValues,
+  showApplicable,
   warningList,
   warningsOf,
+  withExemptions,
 } from "./fields.js";
 import { loadOffers } from "./lists.js";
 import { PROPERTIES, valuesOf, withValues } from "./properties.js";
@@ -70,11 +73,15 @@ function changesMade({ differences, adjusted: { failure, isResized } }) {
 
 /** @type {(name: string, section?: string) => Promise<void>} */
 export async function openEditForm(name, section) {
-  const [{ definition: original, id, revision }, offers] = await Promise.all([
+  const [{ definition: original, id, revision }, vm, offers] = await Promise.all([
     request("GET /v1/definitions/{name}", { name }),
+    request("GET /v1/vms/{name}", { name }),
     loadOffers(name),
   ]);
-  const before = valuesOf(original);
+  // An installer has a drive only while the definition lists none, so the list begins with that drive.
+  const before = valuesOf({ ...original, hardware: { ...original.hardware, cds: drivesOf(vm, original) } });
+  // A node without policies may not know the chosen defaults.
+  const hasPolicies = offers.policies.length > 0 || Boolean(vm.options?.inherited?.length);
   PROPERTIES.filter((property) => property.isFixed).forEach(({ flag }) => delete before[flag]);
   // A text area has only LF as its line end.
   before["user-data"] = before["user-data"].replaceAll(/\r\n?/g, "\n");
@@ -93,13 +100,22 @@ export async function openEditForm(name, section) {
     ],
     submit: "Save",
     onInput: (form, field) => followProtection(form, field, offers),
-    plan(typed) {
-      const values = shownValues(before, typed);
+    plan(typed, form) {
+      const values = showApplicable(form, name, before, typed, offers);
+      // An empty list would put the installer back into its drive.
+      if (vm.options?.boot_mode.cdrom) values.cd ||= "none";
+      const chosen = chosenDefaults(before, values);
+      const chosen_defaults = hasPolicies ? chosen : undefined;
       const definition = withValues(original, changed(before, values), values);
       const volumes = offers.volumes.filter((volume) => definition.volumes?.includes(volume.name));
       const risks = protectionWarnings(values, offers, [values.pool, ...volumes.map(({ pool }) => pool?.name ?? "")]);
       const put = (/** @type {boolean} */ dry_run) =>
-        request("PUT /v1/definitions/{name}", { name }, { definition, id, revision, dry_run });
+        request("PUT /v1/definitions/{name}", { name }, { definition, id, revision, chosen_defaults, dry_run });
+      async function losses() {
+        // The node's definition has the exemptions. Its large parts protect nothing.
+        const checked = (await put(true)).definition;
+        return endedProtections({ definitions: [{ ...checked, first_boot: undefined, container: undefined }] });
+      }
       async function run() {
         const obstacle = presetObstacle(values);
         if (obstacle) throw new Error(obstacle);
@@ -107,9 +123,10 @@ export async function openEditForm(name, section) {
         return { ...defined, adjusted: await adjust(defined.vm) };
       }
       return {
-        command: commandOf(["vm", "set", name], before, values, definition),
+        command: commandOf(["vm", "set", name], before, values, withExemptions(definition, chosen, offers)),
         notes: [protectionNotes(values, risks), warningList(pinWarnings(definition)), policyNote(definition, offers)],
         check: () => put(true).then((view) => [differenceList(view.differences), warningsOf(view)]),
+        losses,
         run,
         result: (answer) => [changesMade(answer), warningList(risks)],
       };

@@ -10,20 +10,55 @@ import { hostName, hostWord } from "../../state.js";
 import { told } from "../../text.js";
 import { hostChoices } from "../../widgets.js";
 import { listField } from "./lists.js";
-import { PROPERTIES, SECTIONS, itemsOf } from "./properties.js";
-import { usualReplicas } from "./protection.js";
+import { PROPERTIES, SECTIONS, itemsOf, withValues } from "./properties.js";
+import { selectingPolicies, usualReplicas } from "./protection.js";
 
 /** @typedef {import("./properties.js").Property} Property */
 /** @typedef {import("./lists.js").Offers} Offers */
+
+const DEFAULT_RPO = "30s";
 
 /** Returns the properties whose fields differ from their first values. @type {(before: Values, values: Values) => Property[]} */
 export const changed = (before, values) =>
   PROPERTIES.filter(({ flag }) => flag in before && (values[flag] ?? "") !== before[flag]);
 
-/** Returns the values of a form, without the input in fields that are hidden again. @type {(before: Values, typed: Values) => Values} */
-export function shownValues(before, typed) {
-  const hidden = PROPERTIES.filter(({ needs }) => needs && !typed[needs]);
+/**
+ * Shows the fields that apply to a VM with its policies. Returns the form's values, without the input in hidden fields.
+ * @type {(form: HTMLFormElement, name: string, before: Values, typed: Values, offers: Offers) => Values}
+ */
+export function showApplicable(form, name, before, typed, offers) {
+  const labels = PROPERTIES.filter(({ path }) => path === "labels");
+  const policies = selectingPolicies(withValues({ name, image: "" }, labels, typed), offers);
+  const hasHaSetting = PROPERTIES.some(({ needs, flag }) => needs === "ha" && before[flag]);
+  const isShown = {
+    ha: Boolean(typed.ha) || hasHaSetting || policies.some(({ ha }) => ha),
+    backup: Boolean(typed.backup),
+  };
+  form.toggleAttribute("data-has-policy", policies.length > 0);
+  form.toggleAttribute("data-shows-ha", isShown.ha);
+
+  const hidden = PROPERTIES.filter(({ needs }) => needs && !isShown[needs]);
   return { ...typed, ...Object.fromEntries(hidden.map(({ flag }) => [flag, before[flag] ?? ""])) };
+}
+
+/**
+ * Returns the settings that the user has changed to their defaults. As with `--ha=off`, they win over policies.
+ * @type {(before: Values, values: Values) => Api["PolicySetting"][]}
+ */
+export function chosenDefaults(before, values) {
+  const isDefault = { ha: !values.ha, replicas: !Number(values.replicas), rpo: values.rpo === DEFAULT_RPO };
+  const flags = changed(before, values).map(({ flag }) => flag);
+  return /** @type {const} */ (["ha", "replicas", "rpo"]).filter((key) => flags.includes(key) && isDefault[key]);
+}
+
+/**
+ * Returns a definition as a file has to say it, because `apply` sends no chosen defaults.
+ * @type {(definition: Definition, chosen: Api["PolicySetting"][], offers: Offers) => Definition}
+ */
+export function withExemptions(definition, chosen, offers) {
+  const given = chosen.filter((key) => selectingPolicies(definition, offers).some((policy) => policy[key]));
+  if (given.length === 0) return definition;
+  return { ...definition, ignore_policies: [...new Set([...(definition.ignore_policies ?? []), ...given])] };
 }
 
 /** @type {(property: Property, offers: Offers) => import("../../actions.js").Choice[]} */

@@ -33,7 +33,7 @@ const isDaily = (/** @type {Values} */ { every }) => !every || every.startsWith(
 
 /** Returns the preset that fields amount to, if there is one. @param {Values} values */
 function presetOf(values) {
-  if ((!values.ha && Number(values.replicas) > 0) || (values.backup && !isDaily(values))) return undefined;
+  if (!values.ha && (values.backup ? !isDaily(values) : Number(values.replicas) > 0)) return undefined;
   const matches = (/** @type {string} */ key) =>
     Boolean(PRESETS[key].ha) === Boolean(values.ha) && Boolean(PRESETS[key].backup) === Boolean(values.backup);
   return Object.keys(PRESETS).find(matches);
@@ -46,7 +46,9 @@ export function presetCards(values) {
       "label",
       h("input", { type: "radio", name: "preset", value: key, checked: key === presetOf(values) }),
       h("strong", icon(picture), title),
-      h("span.hint", text),
+      key === "none"
+        ? [h("span.hint.without-policy", text), h("span.hint.with-policy", "Only what its policies give.")]
+        : h("span.hint", text),
     ),
   );
   const help = h("a.hint", { href: `/manual/${HELP_PAGE}`, target: "_blank" }, "(which to choose?)");
@@ -56,17 +58,31 @@ export function presetCards(values) {
 /** Returns the number of replicas that an empty field means. @param {Values} values */
 export const usualReplicas = (values) => (values.ha ? "1" : "0");
 
+/** For each form: the last target, schedule and replicas that no preset has set. @type {WeakMap<HTMLFormElement, Values>} */
+const ownValues = new WeakMap();
+
+/** Returns the fields of a preset, with as many of the user's values as it allows. @type {(key: string, own: Values, targets: string[]) => Values} */
+function fieldsOfPreset(key, own, targets) {
+  const { ha, backup } = PRESETS[key];
+  const target = backup ? own.backup || (targets[0] ?? "") : "";
+  const replicas = key !== "none" && Number(own.replicas) ? own.replicas : "";
+  const fields = { ha: ha ? "on" : "", backup: target, replicas };
+  if (!target) return fields;
+  const keepsSchedule = own.backup && (key !== "backup" || isDaily(own));
+  return { ...fields, every: keepsSchedule ? own.every : nightly() };
+}
+
 /** Keeps the presets and their fields in step after an input. @type {(form: HTMLFormElement, name: string, offers: Offers) => void} */
 export function followProtection(form, name, { targets }) {
   const read = () => /** @type {Values} */ (Object.fromEntries(new FormData(form)));
   const values = read();
+  const own = ownValues.get(form) ?? { ...values };
+  ownValues.set(form, own);
   if (name === "preset") {
-    const { ha, backup } = PRESETS[values.preset];
-    const target = backup ? values.backup || (targets[0] ?? "") : "";
-    preset(form, { ha: ha ? "on" : "", backup: target });
-    if (!ha || !Number(values.replicas)) preset(form, { replicas: "" });
-    if (target && !(values.backup && isDaily(values))) preset(form, { every: nightly() });
+    preset(form, fieldsOfPreset(values.preset, own, targets));
   } else if (["ha", "backup", "every", "replicas"].includes(name)) {
+    if (name === "replicas") own.replicas = values.replicas;
+    else if (name !== "ha" && values.backup) [own.backup, own.every] = [values.backup, values.every];
     for (const radio of form.querySelectorAll(/** @type {"input"} */ ("[name=preset]"))) {
       radio.checked = radio.value === presetOf(values);
     }
@@ -107,13 +123,17 @@ export function protectionNotes(values, warnings) {
   return all.length > 0 && h("p.banner.warn", all.join(" "));
 }
 
-/** Describes the policies that select a VM, because they add to the protection in the form. @type {(definition: Definition, offers: Offers) => Content} */
-export function policyNote({ name, labels = {} }, { policies }) {
-  const selecting = policies.filter(
+/** Returns the policies that select a VM. @type {(definition: Definition, offers: Offers) => Api["Policy"][]} */
+export const selectingPolicies = ({ name, labels = {} }, { policies }) =>
+  policies.filter(
     (policy) =>
       projectOf(policy.name) === projectOf(name) &&
       Object.entries(policy.labels).every(([key, value]) => labels[key] === value),
   );
+
+/** Describes the policies that select a VM, because they add to the protection in the form. @type {(definition: Definition, offers: Offers) => Content} */
+export function policyNote(definition, offers) {
+  const selecting = selectingPolicies(definition, offers);
   const names = selecting.map((policy) => policy.name).join(", ");
   return (
     selecting.length > 0 &&

@@ -1,6 +1,6 @@
 // The dialog that brings back VMs whose disks are lost. The node ranks their copies, and the user confirms or chooses.
 
-import { checkbox, command, openDialog, openForm, problem } from "../../actions.js";
+import { checkbox, command, openForm, openWaitingDialog, problem } from "../../actions.js";
 import { failureOf, request } from "../../api.js";
 import { h, patch } from "../../dom.js";
 import { count, duration, time } from "../../format.js";
@@ -22,6 +22,7 @@ const ROWS_OF_A_KIND_MAX = 3;
  * @typedef {object} Plan
  * @property {string} name
  * @property {Api["VmRecoveryView"]} [view]
+ * @property {Copy | null} [empty] Consequences of an empty disk, if no copy can be used.
  * @property {Failure} [refusal] Reason why there is no view.
  */
 
@@ -88,8 +89,8 @@ const factCells = (content, loss) => [
   h("td", { "data-title": "Would lose" }, loss),
 ];
 
-/** @param {Api["VmRecoveryView"]} view */
-function copyTable(view) {
+/** @type {(view: Api["VmRecoveryView"], empty: Plan["empty"]) => Content} */
+function copyTable(view, empty) {
   /** @param {Copy} copy */
   function row(copy) {
     const attributes = { type: "radio", name: fieldOf(view.vm), value: copy.id, checked: copy.id === view.chosen?.id };
@@ -106,7 +107,12 @@ function copyTable(view) {
     const attributes = { type: "radio", name: fieldOf(view.vm), value, checked: !value && !view.chosen };
     return h(
       "tr",
-      h("td", { colspan: !content && 3 }, h("label.check", h("input", attributes), title)),
+      h(
+        "td",
+        { colspan: !content && 3 },
+        h("label.check", h("input", attributes), title),
+        value === "empty" && empty && notesOf(empty),
+      ),
       content && factCells(content, loss),
     );
   }
@@ -120,7 +126,7 @@ function copyTable(view) {
 }
 
 /** @param {Plan} plan */
-function describe({ name, view, refusal }) {
+function describe({ name, view, empty, refusal }) {
   const title = h("strong", name);
   if (!view) return h("li", title, problem(refusal));
   if (!view.problem) return h("li", title, " has its disks, so there is nothing to recover.");
@@ -135,7 +141,7 @@ function describe({ name, view, refusal }) {
     "li",
     title,
     [" cannot start: ", clause(view.problem), "."],
-    copyTable(view),
+    copyTable(view, empty),
     warnings.length > 0 && hint(warnings.join(" ")),
   );
 }
@@ -168,15 +174,20 @@ async function recover(steps, starts, say) {
   return failures;
 }
 
-/** Describes where a VM is reachable again, or why it is not. @type {(name: string, failure?: Failure) => Promise<Content>} */
-async function outcomeOf(name, failure) {
+/** Describes where a VM is reachable again, or why it is not. @type {(step: Step, failure?: Failure) => Promise<Content>} */
+async function outcomeOf({ name, from }, failure) {
   if (failure) return h("li", h("strong", name), problem(failure));
   const vm = await request("GET /v1/vms/{name}", { name }).catch(() => undefined);
   const address = vm && vmAddresses(vm)[0];
   const hasPorts = vm && (vm.options?.network?.publish ?? vm.publish).length > 0;
   return h(
     "li",
-    [h("strong", name), " is back", vm?.node != null && ` on ${hostName(vm.node)}`],
+    [
+      h("strong", name),
+      " is back",
+      from === "empty" && " with an empty disk",
+      vm?.node != null && ` on ${hostName(vm.node)}`,
+    ],
     [address && `, with its address ${address}`, hasPorts ? [" and its ports ", portLinks(vm)] : "."],
   );
 }
@@ -208,12 +219,13 @@ function openChoice(title, plans) {
       );
       return {
         command: commands.join("\n") || command("vm", "recover", plans[0].name, "--dry-run"),
+        destructiveLabel: steps.some(({ from }) => from === "empty") ? "Give up the data" : undefined,
         async run(say) {
           if (steps.length === 0) throw new Error("choose a copy first");
           if (silentNodes.size > 0 && !values.off)
             throw new Error(`make sure that ${silentHosts} is off, and confirm that`);
           const failures = await recover(steps, starts, say);
-          return Promise.all(steps.map(({ name }) => outcomeOf(name, failures.get(name))));
+          return Promise.all(steps.map((step) => outcomeOf(step, failures.get(step.name))));
         },
         result: (outcomes) => h("ul.changes", outcomes),
       };
@@ -221,17 +233,17 @@ function openChoice(title, plans) {
   });
 }
 
+/** Asks what a VM loses with an empty disk. The recovery itself reports a refusal. @param {string} name */
+const planEmptyDisk = (name) =>
+  request("POST /v1/vms/{name}/recover", { name }, { from: "empty" }).then(
+    ({ chosen }) => chosen,
+    () => null,
+  );
+
 /** Asks for the copies of VMs, and offers to continue from them. @type {(title: string, names: string[]) => Promise<void>} */
 export async function openRecovery(title, names) {
   // A node or target that does not answer delays each request by seconds.
-  const dialog = openDialog();
-  /** @param {Content} content */
-  function show(content) {
-    const close = h("button", { type: "button", onclick: () => dialog.close() }, "Close");
-    patch(dialog, h("h2", { id: "dialog-title" }, title), h("div.body", content), h("div.buttons", close));
-  }
-  show(h("p", { role: "status" }, `Looking for the copies of ${count(names.length, "VM")}…`));
-  dialog.showModal();
+  const dialog = openWaitingDialog(title, `Looking for the copies of ${count(names.length, "VM")}…`);
 
   /** @type {Plan[]} */
   const plans = names.map((name) => ({ name }));
@@ -239,6 +251,7 @@ export async function openRecovery(title, names) {
     if (!dialog.open) return;
     try {
       plan.view = await request("POST /v1/vms/{name}/recover", { name: plan.name }, {});
+      if (plan.view.problem && !plan.view.chosen) plan.empty = await planEmptyDisk(plan.name);
     } catch (error) {
       plan.refusal = failureOf(error);
     }
@@ -249,6 +262,6 @@ export async function openRecovery(title, names) {
     dialog.close();
     openChoice(title, plans);
   } else {
-    show(h("ul.changes", plans.map(describe)));
+    patch(/** @type {Element} */ (dialog.querySelector(".body")), h("ul.changes", plans.map(describe)));
   }
 }

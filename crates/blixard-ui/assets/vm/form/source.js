@@ -4,7 +4,7 @@ import { choice, command, field, flag } from "../../actions.js";
 import { failureOf, request } from "../../api.js";
 import { h } from "../../dom.js";
 import { icon } from "../../icons.js";
-import { REFERENCE, importImage, nameAfter, shortName } from "../../imports.js";
+import { IMAGE_NAME_LENGTH_MAX, REFERENCE, importImage, loadCatalog, nameAfter, shortName } from "../../imports.js";
 import { runOperation } from "../../operations.js";
 
 /** @typedef {Api["ImageView"]} Image */
@@ -20,6 +20,8 @@ import { runOperation } from "../../operations.js";
  * @property {string} [command] Command that has to run before `vm create`.
  * @property {(say: (content: Content) => void) => Promise<string>} [provide] Adds the image, and returns its name.
  */
+
+/** @typedef {{ file?: File, project?: string, catalog?: CatalogEntry[] }} SourceOptions */
 
 /** Most names that a pull tries, while older content of its tag has the earlier ones. */
 const PULL_NAMES_MAX = 20;
@@ -93,13 +95,17 @@ export function sourceFields(images, catalog, values) {
  * @type {(source: string, say: (content: Content) => void, project?: string) => Promise<string>}
  */
 async function pull(source, say, project) {
+  const catalog = await loadCatalog();
   for (let number = 1; ; number++) {
-    const name = shortName(source) + (number > 1 ? `-${number}` : "");
+    const suffix = number > 1 ? `-${number}` : "";
+    const name = shortName(source).slice(0, IMAGE_NAME_LENGTH_MAX - suffix.length) + suffix;
+    // A container must not hide the cloud image of the same name.
+    if (catalog.some((entry) => entry.name === name)) continue;
     try {
       await runOperation({ download: { name, source } }, say, project);
       return name;
     } catch (error) {
-      if (failureOf(error).code !== "name_taken" || number === PULL_NAMES_MAX) throw error;
+      if (failureOf(error).code !== "name_taken" || number >= PULL_NAMES_MAX) throw error;
     }
   }
 }
@@ -111,8 +117,8 @@ const importOnce = (name, origin, project) => async (say) => {
   return name;
 };
 
-/** @type {(values: Values, images: Image[], file: File | undefined, project?: string) => Source} */
-function isoOf({ iso, url }, images, file, project) {
+/** @type {(values: Values, images: Image[], options: SourceOptions) => Source} */
+function isoOf({ iso, url }, images, { file, project, catalog = [] }) {
   if (!iso.startsWith(":")) return { image: iso, flags: ["--cdrom", iso], isCd: true };
   const path = iso === ":url" ? url.trim() : file?.name;
   if (!path) {
@@ -120,7 +126,9 @@ function isoOf({ iso, url }, images, file, project) {
     return { image: "installer", flags: ["--cdrom", "ISO"], isCd: true, missing };
   }
 
-  const image = nameAfter(path);
+  const derived = nameAfter(path) || "installer";
+  // An ISO must not hide the cloud image of the same name.
+  const image = catalog.some(({ name }) => name === derived) ? `${derived}-iso` : derived;
   const source = { image, flags: ["--cdrom", image], isCd: true };
   if (images.some(({ name }) => name === image)) {
     return { ...source, missing: `the cluster has an image named ${image} already: choose it in the list` };
@@ -158,11 +166,12 @@ function containerOf(typed, images, project) {
  * Returns the source that the fields name.
  * @param {Values} values
  * @param {Image[]} images
- * @param {{ file?: File, project?: string }} [options] Without a project, all projects share a new image.
+ * @param {SourceOptions} [options] Without a project, all projects share a new image.
  * @returns {Source}
  */
-export function sourceOf(values, images, { file, project } = {}) {
-  if (values.source === "iso") return isoOf(values, images, file, project);
+export function sourceOf(values, images, options = {}) {
+  const { project } = options;
+  if (values.source === "iso") return isoOf(values, images, options);
   if (values.source === "container") return containerOf(values.container.trim(), images, project);
 
   const { image } = values;
