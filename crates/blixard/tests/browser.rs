@@ -518,6 +518,7 @@ fn a_policy_is_added_changed_and_deleted() {
 
     go(&browser, "policies", "env=prod");
     browser.press("[aria-label='Delete prod']");
+    browser.sees("dialog .losses", "Scheduled snapshots end for web");
     browser.submit();
     browser.sees("main", "No policies");
     assert_eq!(browser.errors(), [""; 0]);

@@ -159,6 +159,10 @@ fn presets_and_pickers_make_what_the_shown_command_makes() {
         "dialog [aria-label='Backup schedule'] :checked",
         "every Sunday",
     );
+    browser.select("preset", "none");
+    browser.sees("dialog .losses", "HA ends for clicked");
+    browser.select("preset", "both");
+    browser.sees("dialog code", "vm set clicked --vcpus 2 --addr");
     browser.cancel();
 
     go_to_tab(&browser, "backups", "policies");
@@ -167,6 +171,64 @@ fn presets_and_pickers_make_what_the_shown_command_makes() {
     browser.select("preset", "backup");
     browser.submit();
     browser.sees("tbody", "backups to nas every day at 02:00");
+    forms_say_which_protections_end(&browser, &cluster);
+    assert_eq!(browser.errors(), [""; 0]);
+}
+
+fn forms_say_which_protections_end(browser: &Browser, cluster: &NamedCluster) {
+    browser.press("[aria-label='Change all']");
+    browser.choose("[aria-label='Backup retention']", "keep all");
+    browser.sees("dialog .losses", "also applies to the existing backups");
+
+    // The user is faster than the check of the form.
+    let choose_and_submit = "(() => { document.querySelector('dialog [name=preset][value=ha]').click(); \
+        document.querySelector('dialog form').requestSubmit() })()";
+    browser.evaluate(choose_and_submit).unwrap();
+    browser.sees("dialog", "Nothing is changed yet");
+    browser.sees("dialog .losses", "Scheduled backups end for risky");
+    browser.cancel();
+    assert!(cluster.ok("policy list").contains("backup nas"));
+
+    go(browser, "settings");
+    browser.press("[aria-label='Change the number of voters']");
+    browser.choose("[name=voters]", "1");
+    browser.sees("dialog .losses", "no longer survives");
+    browser.cancel();
+
+    browser.press(".tree a[href='#/nodes/2']");
+    browser.sees("h1", "attic");
+    browser.click("More");
+    browser.press("[aria-label='Remove attic']");
+    browser.sees("dialog .losses", "no longer survives");
+    browser.cancel();
+}
+
+#[test]
+fn a_project_keeps_its_pools_and_gets_no_volume_of_another() {
+    let cluster = NamedCluster::founded();
+    let pool = cluster.env.path("fast");
+    cluster.ok(&format!("pool add fast {} --host rack", pool.display()));
+    cluster.ok("project create shop --pool fast");
+    cluster.ok("volume create spare --size 8M");
+    let (_dashboard, browser) = open(&cluster);
+
+    go(&browser, "projects");
+    browser.press("[aria-label='Change shop']");
+    browser.fill("vms", "5");
+    browser.submit();
+    let project = cluster.run("project show shop -o json").json();
+    assert_eq!(project["definition"]["vms"], 5);
+    assert_eq!(project["definition"]["pools"], json!(["fast"]));
+
+    open_create_form(&browser, "till");
+    browser.choose("[name=project]", "default");
+    browser.click("Add a volume");
+    browser.choose("[aria-label='Volume 1']", "spare");
+    browser.choose("[name=project]", "shop");
+    browser.sees("dialog [role=alert]", "spare belongs to another project");
+    browser.click("Add a volume");
+    browser.fill_labelled("Name of volume 2", "data");
+    browser.lacks("dialog [aria-label='Volume 2']");
     assert_eq!(browser.errors(), [""; 0]);
 }
 
@@ -200,7 +262,7 @@ fn the_form_uploads_an_iso_and_a_refused_vm_leaves_no_volume() {
     iso[..2].copy_from_slice(&[0xeb, 0x63]);
     iso[510..512].copy_from_slice(&[0x55, 0xaa]);
     iso[32769..32774].copy_from_slice(b"CD001");
-    let file = cluster.env.write("installer.iso", iso);
+    let file = cluster.env.write("Installer (!).iso", iso);
     let (_dashboard, browser) = open(&cluster);
 
     open_create_form(&browser, "desktop");
@@ -211,11 +273,14 @@ fn the_form_uploads_an_iso_and_a_refused_vm_leaves_no_volume() {
     browser.click("Add a volume");
     browser.fill_labelled("Name of volume 1", "data");
     browser.fill_quantity("Size of volume 1", "8 MiB");
+    browser.click("Hardware");
+    browser.click("Add a drive");
+    browser.sees("dialog code", "--cd debian");
 
     // The node can check this only once it has the image.
     browser.fill("vcpus", "9999");
     browser.click("Create");
-    browser.sees("dialog:has([role=alert])", "Create");
+    browser.sees("dialog [role=alert]", "keeps the image installer");
     assert!(cluster.ok("image list -o name").contains("installer"));
     assert_eq!(cluster.ok("volume list -o name"), "");
 
@@ -225,5 +290,7 @@ fn the_form_uploads_an_iso_and_a_refused_vm_leaves_no_volume() {
     assert_eq!(definition["image"], "installer");
     assert_eq!(definition["cdrom"], true);
     assert_eq!(definition["volumes"], json!(["data"]));
+    let drives = json!([{ "image": "installer" }, { "image": "debian" }]);
+    assert_eq!(definition["hardware"]["cds"], drives);
     assert_eq!(browser.errors(), [""; 0]);
 }

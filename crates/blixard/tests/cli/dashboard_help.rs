@@ -59,6 +59,16 @@ fn the_search_finds_actions_and_each_page_leads_into_the_manual() {
     search(&browser, "web", "running");
     browser.sees("h1", "web");
 
+    // A part of a name opens the VM, and a button that acts at once asks first.
+    cluster.create("shop-staging --no-start");
+    browser.sees(".tree", "shop-staging");
+    search(&browser, "sta", "shop-staging");
+    browser.sees("h1", "shop-staging");
+    browser.sees("main [aria-label='Start shop-staging']", "Start");
+    search(&browser, "start shop", "Start shop-staging");
+    browser.sees("dialog code", "vm start shop-staging");
+    browser.cancel();
+
     go(&browser, "trash");
     let follow_link = "location.href = document.querySelector('.head .manual-link').href";
     browser.evaluate(follow_link).unwrap();

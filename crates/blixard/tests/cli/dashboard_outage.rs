@@ -92,9 +92,10 @@ fn a_vm_without_a_copy_can_get_an_empty_disk(browser: &Browser, cluster: &NamedC
     browser.click("Bring back");
     browser.select("from:scratch", "empty");
     browser.sees("dialog code", "vm recover scratch --empty");
+    browser.sees("dialog .danger", "Give up the data");
     browser.type_into("[name=off]", " ");
-    browser.click("Bring back");
-    browser.sees("dialog", "scratch is back");
+    browser.click("Give up the data");
+    browser.sees("dialog", "scratch is back with an empty disk");
     browser.cancel();
     cluster.wait_for("vm show scratch", "running");
     go(browser, "nodes");

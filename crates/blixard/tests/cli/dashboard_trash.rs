@@ -45,5 +45,36 @@ fn a_bulk_deletion_leads_to_the_trash_which_restores_and_deletes_for_good() {
     browser.click("Empty trash");
     browser.submit();
     browser.sees("main", "The trash is empty");
+
+    let cluster = cluster.grown();
+    a_replica_never_takes_the_place_of_its_original_unasked(&browser, &cluster);
     assert_eq!(browser.errors(), [""; 0]);
+}
+
+fn a_replica_never_takes_the_place_of_its_original_unasked(
+    browser: &Browser,
+    cluster: &NamedCluster,
+) {
+    cluster.create("db --replicas 1");
+    cluster.wait_for("vm show db", "in sync");
+    let id = cluster.run("vm show db -o json").json()["id"].take();
+    cluster.ok("vm delete db --yes");
+    browser.sees("tbody", "The trash also has the original");
+
+    browser.type_into("[aria-label^='Select all']", " ");
+    browser.press("[aria-label='Restore 2 items']");
+    browser.sees(
+        "dialog code",
+        &format!("trash restore {}", id.as_str().unwrap()),
+    );
+    browser.submit();
+    browser.lacks("tbody tr:nth-child(2)");
+    browser.sees("tbody", "a copy that is no longer needed");
+
+    browser.press("[aria-label='Restore db']");
+    browser.sees("dialog .danger", "Replace");
+    browser.sees("dialog .banner.warn", "Snapshots in the entry");
+    let focused = browser.evaluate("document.activeElement.innerText");
+    assert_eq!(focused.unwrap(), "Cancel");
+    browser.cancel();
 }
