@@ -312,6 +312,9 @@ fn projects_keep_the_image_that_an_admin_makes_of_their_vm() {
         site.ok(&format!("project create {project}"));
     }
     site.create("db.shop");
+    // The first start makes the disk.
+    site.ok("vm start db.shop");
+    site.ok("vm stop db.shop --force");
 
     site.ok("image import --from-vm db.shop --name golden");
     let images_of = |project| site.ok(&format!("image list -o name --project {project}"));
