@@ -247,12 +247,14 @@ impl Trash {
         loop {
             let trash = self.clone();
             let expired = tasks::blocking(move || {
+                let mut finished = Ok(());
                 if may_have_remains {
-                    trash.inner.store.finish_deletions()?;
+                    finished = trash.inner.store.finish_deletions();
                 }
+                // Remains that cannot be deleted must not keep the other entries from expiring.
                 let has_entries = trash.expire(None, 0)?;
                 trash.save_ages()?;
-                Ok(has_entries)
+                finished.map(|()| has_entries)
             });
             let result = expired.await.flatten();
             let failure = result.as_ref().err().map(ToString::to_string);

@@ -268,14 +268,16 @@ impl Store {
         }
     }
 
-    /// Completes the deletions that an earlier process has begun.
+    /// Completes the deletions that have begun earlier. Tries all of them, and returns the first failure.
     pub(super) fn finish_deletions(&self) -> io::Result<()> {
+        let mut result = Ok(());
         for folder in folders_in(&self.path)? {
             if name_as::<String>(&folder).is_some_and(|name| name.starts_with(DELETED_PREFIX)) {
-                self.delete_tree(&folder)?;
+                let deleted = self.delete_tree(&folder);
+                result = result.and(deleted);
             }
         }
-        Ok(())
+        result
     }
 
     /// Deletes a folder with its content, unless another thread has done so. Pools delete their files a moment later.
