@@ -87,7 +87,7 @@ fn text(
     facts.row([&"cluster", &view.cluster_id]);
     let leader = view
         .leader
-        .map_or_else(|| "none".to_owned(), |leader| hosts::mention(leader));
+        .map_or_else(|| "none".to_owned(), hosts::mention);
     facts.row([&"leader", &format!("{leader}, term {}", view.term)]);
     facts.row([&"quorum", &view.margin]);
     facts.row([&"hosts", &nodes_text(view)]);

@@ -250,7 +250,7 @@ fn table(view: &TrashView) -> Table {
         table.row([
             &entry.id,
             &output::list(&entry.disks),
-            &output::sentence(&entry.reason),
+            &entry.reason,
             &hosts::name(entry.node),
             &format!("{} old", output::age(entry.content_at)),
             &output::bytes(entry.bytes),

@@ -45,6 +45,6 @@ pub(crate) fn cluster_client(client: &Client) -> ClusterClient {
 
 fn note_retry(what: &str, error: &ClientError) {
     let causes = Vec::from_iter(anyhow::Chain::new(error).map(ToString::to_string));
-    let reason = output::sentence(&causes.join(": "));
+    let reason = output::sentence(causes.join(": "));
     output::note(&format!("waiting for {what}: {reason}"));
 }

@@ -34,7 +34,7 @@ pub(super) fn rows(options: &VmOptionsView) -> Vec<(&'static str, String)> {
         rows.push(("last verification", text));
     }
     if let Some(obstacle) = &options.snapshot_obstacle {
-        rows.push(("snapshots fail", output::sentence(&obstacle)));
+        rows.push(("snapshots fail", output::sentence(obstacle)));
     }
     if !options.attachments.is_empty() {
         rows.push(("attached", output::list(&options.attachments)));
