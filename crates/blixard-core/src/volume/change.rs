@@ -371,13 +371,15 @@ pub(crate) fn report_arrival(
         .replica(id, promotion.node)
         .is_some_and(Replica::is_whole);
     let is_current = volume(state, id).is_ok_and(|volume| volume.releases == releases);
-    let is_ready = is_whole && is_current;
-    let Some(group) = group.filter(|_| is_ready) else {
-        return Err(VolumeRefusal::NotMoving {
-            disk: id,
-            node: promotion.node,
+    let group = match group {
+        Some(group) if is_whole && is_current => group,
+        _ => {
+            return Err(VolumeRefusal::NotMoving {
+                disk: id,
+                node: promotion.node,
+            }
+            .into());
         }
-        .into());
     };
     retire(state, id, group.node);
     state.begin_promotion(id, promotion);
