@@ -5,7 +5,11 @@ use std::str::FromStr;
 
 use super::text::{Text, shortened};
 
-pub(super) const PATTERN: &str = "^[0-9]+[smh]$";
+/// Matches the times from 1 s to [`SECONDS_MAX`]: 1 to 24 hours, 1 to 1,440 minutes, or 1 to 86,400 seconds.
+pub(super) const PATTERN: &str = "^0*(\
+    ([1-9]|1[0-9]|2[0-4])h|\
+    ([1-9][0-9]{0,2}|1[0-3][0-9]{2}|14[0-3][0-9]|1440)m|\
+    ([1-9][0-9]{0,3}|[1-7][0-9]{4}|8[0-5][0-9]{3}|86[0-3][0-9]{2}|86400)s)$";
 const UNITS: [(&str, u32); 3] = [("h", 3600), ("m", 60), ("s", 1)];
 const SECONDS_MAX: u32 = 24 * 3600;
 
