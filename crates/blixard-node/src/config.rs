@@ -134,6 +134,8 @@ pub struct NodeConfig {
     pub enable_port_mapping: bool,
     /// The public metrics include those that have the names of VMs.
     pub metrics_name_vms: bool,
+    /// The public metrics include the name and resource use of each running VM. Needs `metrics_name_vms`.
+    pub metrics_vm_usage: bool,
     /// Nodes find each other by the Mainline DHT, to which this node publishes its addresses. Needs `p2p_enabled`.
     pub enable_dht_discovery: bool,
     /// First nodes of the DHT to contact, as HOST:PORT. Without any, the public ones.
@@ -236,6 +238,8 @@ const SETTINGS: &[(&str, Kind, &str)] = &[
     ("enable_mdns_discovery", Kind::Switch, "true"),
     ("enable_port_mapping", Kind::Switch, "true"),
     ("metrics_name_vms", Kind::Switch, "true"),
+    // Off by default, because the metrics need no login.
+    ("metrics_vm_usage", Kind::Switch, "false"),
     // Off by default, because it publishes the node's addresses to the whole world.
     ("enable_dht_discovery", Kind::Switch, "false"),
     ("dht_bootstrap", Kind::List, "[]"),

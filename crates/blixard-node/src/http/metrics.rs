@@ -50,7 +50,7 @@ pub(super) fn text(sources: &Sources, readings: Option<&Readings>) -> String {
     content(&mut now, sources, view.node, &nodes);
     if let Some(readings) = readings {
         usage::add_host(&mut now, &readings.host);
-        if sources.names_vms {
+        if sources.names_vms && sources.has_vm_usage {
             usage::add_vms(&mut now, &readings.vms);
         }
     }

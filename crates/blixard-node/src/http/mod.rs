@@ -69,6 +69,8 @@ pub(crate) struct Sources {
     pub(crate) history: History,
     /// False if no metric may have the name of a VM.
     pub(crate) names_vms: bool,
+    /// True if the metrics have the use of each running VM, provided that they may name VMs.
+    pub(crate) has_vm_usage: bool,
 }
 
 /// Binds the endpoint's port.

@@ -461,6 +461,7 @@ impl Services {
             received_by_reason: images.received_by_reason().clone(),
             history: self.history.clone(),
             names_vms: self.config.metrics_name_vms,
+            has_vm_usage: self.config.metrics_vm_usage,
         }
     }
 }

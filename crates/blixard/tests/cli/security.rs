@@ -99,12 +99,7 @@ fn file_modes_are_those_in_the_document() {
     // The directory exists before the node starts, and is open to all users.
     std::fs::create_dir(env.path("data")).unwrap();
     std::fs::set_permissions(env.path("data"), std::fs::Permissions::from_mode(0o755)).unwrap();
-    let settings = [
-        ("BLIXARD_UI_LISTEN", "127.0.0.1:0"),
-        // By default, the metrics have the names of running VMs.
-        ("BLIXARD_METRICS_NAME_VMS", "false"),
-    ];
-    let node = env.node_with("data", &settings);
+    let node = env.node_with("data", &[("BLIXARD_UI_LISTEN", "127.0.0.1:0")]);
     let disk = env.disk("hidden.raw", 1);
     env.run(&["image", "import", "--name", "hidden-image", &disk])
         .succeeds();

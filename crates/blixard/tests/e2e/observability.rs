@@ -13,9 +13,14 @@ use crate::http_client;
 use crate::openmetrics::{self, Family};
 use crate::program::{TIMEOUT, as_text, eventually, free_address};
 
+const VM_USAGE: (&str, &str) = ("BLIXARD_METRICS_VM_USAGE", "true");
+
 /// Starts a cluster with some activity: an image was imported and copied, one vm runs, and another fits no node.
 fn busy_cluster() -> Cluster {
-    let cluster = Cluster::start(Plan::fake(3));
+    let cluster = Cluster::start(Plan {
+        environment: &[VM_USAGE],
+        ..Plan::fake(3)
+    });
     let mut disk = vec![7; 1 << 20];
     // Signature of a boot sector. A disk without it is refused.
     disk[510..512].copy_from_slice(&[0x55, 0xaa]);
@@ -292,6 +297,35 @@ fn metrics_have_the_expected_values() {
         ),
         2.0
     );
+}
+
+#[test]
+fn the_use_of_vms_is_exported_only_when_both_settings_allow_it() {
+    const NO_NAMES: (&str, &str) = ("BLIXARD_METRICS_NAME_VMS", "false");
+    let cases: [(&[(&str, &str)], bool); 3] = [
+        (&[], false),
+        (&[VM_USAGE], true),
+        (&[VM_USAGE, NO_NAMES], false),
+    ];
+    for (environment, is_named) in cases {
+        let cluster = Cluster::start(Plan {
+            environment,
+            ..Plan::fake(1)
+        });
+        let mut disk = vec![7; 1 << 20];
+        disk[510..512].copy_from_slice(&[0x55, 0xaa]);
+        let disk = cluster.env.write("disk.raw", disk);
+        cluster
+            .run(1, &["image", "import", "--name", "base", &disk])
+            .succeeds();
+        cluster
+            .line("vm create payroll --image base --memory 64M")
+            .succeeds();
+
+        let metrics = cluster.http(1, "/metrics").unwrap().body;
+        assert!(metrics.contains("blixard_host_cpus"), "{environment:?}");
+        assert_eq!(metrics.contains("payroll"), is_named, "{environment:?}");
+    }
 }
 
 /// Returns the events that a node reports.

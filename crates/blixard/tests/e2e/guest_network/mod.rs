@@ -52,7 +52,11 @@ fn a_guest_reaches_the_outside_but_not_its_host() {
     let own_v6 = lab.ipv6(host).unwrap();
     let outside = lab.on(server, serve_outside).unwrap();
     let on_own_host = lab.on(host, serve_outside).unwrap();
-    let environment = vec![("BLIXARD_ROUTER_RESOLVERS", &*v4.to_string().leak())].leak();
+    let environment = vec![
+        ("BLIXARD_ROUTER_RESOLVERS", &*v4.to_string().leak()),
+        ("BLIXARD_METRICS_VM_USAGE", "true"),
+    ]
+    .leak();
     let mut cluster = Cluster::on_hosts(
         Plan {
             environment,
