@@ -16,7 +16,9 @@ use bytes::Bytes;
 use openraft::impls::{BoxedErrorSource, InlineBatch, ProgressResponder};
 use openraft::storage::RaftStateMachine;
 use openraft::vote::leader_id_std::{CommittedLeaderId, LeaderId};
-use openraft::{AsyncRuntime, BasicNode, EntryPayload, OptionalSend, RaftTypeConfig};
+use openraft::{
+    AsyncRuntime, BasicNode, ChangeMembers, EntryPayload, OptionalSend, RaftTypeConfig,
+};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
@@ -169,7 +171,9 @@ impl<E: Environment> RaftTypeConfig for Group<E> {
     type Term = u64;
     type LeaderId = LeaderId<u64, u64>;
     type Vote = Vote;
-    type Payload = EntryPayload<Logged, u64, BasicNode>;
+    type Membership = Membership;
+    type MembershipEdit = ChangeMembers<u64, BasicNode>;
+    type Payload = EntryPayload<Logged, Membership>;
     type Entry = Entry;
     type AsyncRuntime = E::Runtime;
     type Responder<T>
@@ -183,15 +187,17 @@ impl<E: Environment> RaftTypeConfig for Group<E> {
     type ErrorSource = BoxedErrorSource;
 }
 
+/// The voters and the learners of the group.
+pub(crate) type Membership = openraft::Membership<u64, BasicNode>;
 /// An entry of the log.
-pub type Entry = openraft::Entry<CommittedLeaderId<u64>, EntryPayload<Logged, u64, BasicNode>>;
+pub type Entry = openraft::Entry<CommittedLeaderId<u64>, EntryPayload<Logged, Membership>>;
 /// Term and index of an entry.
 pub type LogId = openraft::LogId<CommittedLeaderId<u64>>;
 /// A vote, and whether a majority gave it.
 pub type Vote = openraft::Vote<LeaderId<u64, u64>>;
 /// The last entry and the members in a snapshot.
-pub type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId<u64>, u64, BasicNode>;
+pub type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId<u64>, Membership>;
 /// An encoded state with its [`SnapshotMeta`].
-pub type Snapshot = openraft::Snapshot<CommittedLeaderId<u64>, u64, BasicNode, Bytes>;
+pub type Snapshot = openraft::Snapshot<CommittedLeaderId<u64>, Membership, Bytes>;
 /// The members of the group, and the entry that names them.
-pub type StoredMembership = openraft::StoredMembership<CommittedLeaderId<u64>, u64, BasicNode>;
+pub type StoredMembership = openraft::StoredMembership<CommittedLeaderId<u64>, Membership>;

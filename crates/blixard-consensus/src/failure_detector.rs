@@ -251,9 +251,6 @@ fn sends_heartbeats(unanswered: Duration, election_max: Duration) -> bool {
 
 /// Controls elections and heartbeats, until Raft stops. This node stands for election only when the silence of its
 /// leader is unusual. As a leader without a majority, it sends heartbeats only in turns.
-///
-/// openraft's clock ticks five times per heartbeat, and nothing else takes as much of an idle node's time. So it runs
-/// only while this node may stand for election. This task sends the heartbeats of a leader.
 pub(super) async fn control_elections<E: Environment>(
     raft: OpenRaft<E>,
     detector: FailureDetector,
@@ -277,7 +274,11 @@ pub(super) async fn control_elections<E: Environment>(
                 silences.time_left(timing, E::now())
             }
         };
-        raft.runtime_config().elect(time_left.is_none());
+        // Each change of the switch wakes openraft's main loop.
+        let may_stand = time_left.is_none();
+        if raft.runtime_config().is_elect_enabled() != may_stand {
+            raft.runtime_config().elect(may_stand);
+        }
         let (state, position, unanswered) = {
             let group = group.borrow_watched();
             let metrics = raft.metrics();
@@ -306,8 +307,6 @@ pub(super) async fn control_elections<E: Environment>(
             (group.state, position, unanswered.min(running_for))
         };
         let leads = state == ServerState::Leader;
-        raft.runtime_config()
-            .tick(!leads && (state == ServerState::Candidate || time_left.is_none()));
         let mut wait = time_left.unwrap_or(CHECK_MIN).clamp(CHECK_MIN, CHECK_MAX);
         if leads {
             let now = E::now();

@@ -167,7 +167,8 @@ impl Fence {
                 entries: Vec::new(),
                 leader_commit: None,
             };
-            raft.append_entries(vote).await.map_err(io::Error::other)?;
+            // A refusal means that this node has a higher vote, which serves the same purpose.
+            let _ = raft.append_entries(vote).await.map_err(io::Error::other)?;
             let agreed = raft
                 .with_raft_state(|state| state.local_committed().copied())
                 .await

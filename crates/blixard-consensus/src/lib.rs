@@ -41,6 +41,7 @@ pub mod testing;
 mod timing;
 mod view;
 mod wire;
+mod wire_forms;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -324,6 +325,7 @@ impl<E: Environment> Raft<E> {
         let Self {
             raft,
             machine,
+            log_view,
             gate,
             grants,
             detector,
@@ -336,6 +338,7 @@ impl<E: Environment> Raft<E> {
         server::ServerContext {
             raft,
             machine,
+            log_view,
             gate,
             grants,
             detector,

@@ -20,8 +20,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use serde::de::DeserializeOwned;
 use tokio::io::AsyncWriteExt;
@@ -32,6 +32,7 @@ use super::heartbeats::{Heartbeats, Voters};
 use super::link::{Incoming, Link, Outgoing};
 use super::partial::hash_of;
 use super::wire::{KIND_APPEND, KIND_UNARY, Request, decode, put_frame, read_frame};
+use super::wire_forms::{AppendAnswer, AppendRefusal, Candidacy, StreamAnswer};
 
 use appends::write_appends;
 pub(super) use learners::Learners;
@@ -276,13 +277,12 @@ impl<E: Environment> RaftNetworkV2<Group<E>> for Peer<E> {
         &mut self,
         request: AppendEntriesRequest<Group<E>>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Group<E>>, RPCError<Group<E>>> {
-        self.call(
-            Request::Append(request),
-            Bytes::new(),
-            E::answer_timeout(option.soft_ttl()),
-        )
-        .await
+    ) -> Result<AppendResult<Group<E>>, RPCError<Group<E>>> {
+        let previous = request.prev_log_id;
+        let last = request.last_log_id();
+        let timeout = E::answer_timeout(option.soft_ttl());
+        let answer = self.call::<AppendAnswer>(Request::Append(request), Bytes::new(), timeout);
+        Ok(answer.await?.into_result(previous, last))
     }
 
     async fn vote(
@@ -291,7 +291,7 @@ impl<E: Environment> RaftNetworkV2<Group<E>> for Peer<E> {
         option: RPCOption,
     ) -> Result<VoteResponse<Group<E>>, RPCError<Group<E>>> {
         self.call(
-            Request::Vote(request),
+            Request::Vote(Candidacy::of(&request)),
             Bytes::new(),
             E::answer_timeout(option.soft_ttl()),
         )
@@ -304,7 +304,7 @@ impl<E: Environment> RaftNetworkV2<Group<E>> for Peer<E> {
         option: RPCOption,
     ) -> Result<VoteResponse<Group<E>>, RPCError<Group<E>>> {
         self.call(
-            Request::PreVote(request),
+            Request::PreVote(Candidacy::of(&request)),
             Bytes::new(),
             E::answer_timeout(option.soft_ttl()),
         )
@@ -348,7 +348,7 @@ impl<E: Environment> RaftNetworkV2<Group<E>> for Peer<E> {
     ) -> BoxFuture<
         's,
         Result<
-            BoxStream<'s, Result<StreamAppendResult<Group<E>>, RPCError<Group<E>>>>,
+            BoxStream<'s, Result<AppendResult<Group<E>>, RPCError<Group<E>>>>,
             RPCError<Group<E>>,
         >,
     >
@@ -372,7 +372,7 @@ impl<E: Environment> Peer<E> {
         &mut self,
         input: S,
         timeout: Duration,
-    ) -> BoxStream<'_, Result<StreamAppendResult<Group<E>>, RPCError<Group<E>>>>
+    ) -> BoxStream<'_, Result<AppendResult<Group<E>>, RPCError<Group<E>>>>
     where
         S: Stream<Item = AppendEntriesRequest<Group<E>>> + OptionalSend + Unpin + 'static,
     {
@@ -421,7 +421,8 @@ impl<E: Environment> Peer<E> {
             let sent = in_flight.recv().await?;
             let answer = async {
                 let frame = read_frame::<E>(&mut recv, &mut buffer).await?;
-                decode::<StreamAppendResult<Group<E>>>(&frame.ok_or(io::ErrorKind::UnexpectedEof)?)
+                let answer: StreamAnswer = decode(&frame.ok_or(io::ErrorKind::UnexpectedEof)?)?;
+                Ok(answer.map_err(AppendRefusal::into_error))
             };
             match E::timeout(timeout + sent.transfer_time, answer).await {
                 Ok(Ok(result)) => {

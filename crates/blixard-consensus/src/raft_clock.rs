@@ -19,8 +19,8 @@ use std::time::{Duration, Instant};
 use blixard_core::EndpointId;
 use blixard_runtime::tasks;
 use openraft::async_runtime::{Select4, WatchReceiver};
-use openraft::impls::TokioRuntime;
 use openraft::{AsyncRuntime, OptionalSend};
+use openraft_rt_tokio::TokioRuntime;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::environment::{Environment, LARGE_MEMBERS};
@@ -222,6 +222,17 @@ impl openraft::Instant for Moment {
             reading: clock().read_at(at),
             at,
         }
+    }
+
+    fn checked_add(&self, time: Duration) -> Option<Self> {
+        Some(Self {
+            reading: self.reading.checked_add(time)?,
+            at: self.at.checked_add(time)?,
+        })
+    }
+
+    fn checked_sub(&self, time: Duration) -> Option<Self> {
+        (time <= self.reading).then(|| *self - time)
     }
 
     /// Real elapsed time. openraft uses it only for display.

@@ -12,7 +12,7 @@ use futures::{FutureExt, StreamExt};
 
 use openraft::entry::RaftEntry;
 use openraft::errors::{ClientWriteError, Fatal, RaftError};
-use openraft::raft::AppendEntriesRequest;
+use openraft::raft::{AppendEntriesRequest, WriteOption};
 use serde::Serialize;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
@@ -26,6 +26,7 @@ use super::fence::Fence;
 use super::lease::Grants;
 use super::level_gate::LevelGate;
 use super::link::{Incoming, Link, Outgoing, round_trips_us};
+use super::log::LogView;
 use super::machine::{Machine, OpenRaft};
 use super::network::snapshot_timeout;
 use super::partial::Partial;
@@ -34,6 +35,7 @@ use super::wire::{
     FRAME_BYTES_MAX, Forwarded, KIND_APPEND, KIND_UNARY, Request, decode, put_frame, read_bytes,
     read_frame,
 };
+use super::wire_forms::{AppendAnswer, AppendRefusal, StreamAnswer};
 
 /// Maximum number of received append requests that Raft has not processed. When this queue is full, the reader closes
 /// the stream, and the leader opens another. It must not wait instead: an unread stream would end the whole
@@ -50,6 +52,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct ServerContext<E: Environment> {
     pub(super) raft: OpenRaft<E>,
     pub(super) machine: Machine<E>,
+    pub(super) log_view: LogView,
     pub(super) gate: LevelGate<E>,
     pub(super) grants: Grants<E>,
     pub(super) detector: FailureDetector,
@@ -142,7 +145,9 @@ async fn serve_appends<E: Environment>(
         while let Some(first) = answers.next().await {
             let mut next = Some(first);
             while let Some(answer) = next {
-                put_frame(&mut out, &answer.map_err(io::Error::other)?)?;
+                let result = answer.map_err(io::Error::other)?;
+                let answer: StreamAnswer = result.map_err(AppendRefusal::of);
+                put_frame(&mut out, &answer)?;
                 next = answers.next().now_or_never().flatten();
             }
             in_time::<E, _>(ANSWER_TIMEOUT, send.write_all(&out)).await?;
@@ -173,6 +178,7 @@ async fn serve_requests<E: Environment>(
     let ServerContext {
         raft,
         machine,
+        log_view,
         gate,
         grants,
         detector,
@@ -197,13 +203,16 @@ async fn serve_requests<E: Environment>(
                     .admit_leader(&raft, request.vote, ids(&request))
                     .await?;
                 detector.record_leader(request.vote, E::now());
-                put(&mut out, raft.append_entries(request).await)?;
+                let result = raft.append_entries(request).await;
+                put(&mut out, result.map(AppendAnswer::of))?;
             }
-            Request::Vote(request) => {
+            Request::Vote(candidacy) => {
+                let request = candidacy.into_request(log_view.vote());
                 fence.admit_candidate(&request)?;
                 put(&mut out, raft.vote(request).await)?;
             }
-            Request::PreVote(request) => {
+            Request::PreVote(candidacy) => {
+                let request = candidacy.into_request(log_view.vote());
                 fence.admit_candidate(&request)?;
                 put(&mut out, raft.pre_vote(request).await)?;
             }
@@ -336,8 +345,9 @@ pub(super) async fn propose_all_locally<E: Environment>(
         );
     }
     let write = async {
+        let entries = commands.into_iter().map(|command| Logged(command, None));
         let mut results = raft
-            .client_write_many(commands.into_iter().map(|command| Logged(command, None)))
+            .client_write_many(entries, WriteOption::default())
             .await?;
         let mut index = 0;
         let mut outcomes = Vec::new();

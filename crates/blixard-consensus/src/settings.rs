@@ -61,6 +61,8 @@ pub fn settings(config: RaftConfig) -> openraft::Config {
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_entries),
         max_in_snapshot_log_to_keep: config.keep_entries,
         max_payload_entries: APPEND_ENTRIES_MAX,
+        // `failure_detector.rs` decides when a heartbeat is due.
+        enable_tick: false,
         // A disconnected voter must not raise the term.
         enable_pre_vote: Some(true),
         // In simulations, a restarted leader that resumed its leadership violated Raft's guarantees. The simulator

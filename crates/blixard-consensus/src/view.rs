@@ -219,7 +219,7 @@ impl<E: Environment> Raft<E> {
             term: metrics.current_term,
             voters: membership.voter_ids().map(NodeId).collect(),
             changing: is_joint || index_of(*metrics.membership_config.log_id()) > committed,
-            learners: membership.learner_ids().map(NodeId).collect(),
+            learners: membership.non_write_voter_ids().map(NodeId).collect(),
             silent_ms,
             matched: matched
                 .filter_map(|(node, id)| Some((NodeId(*node), id.as_ref()?.index)))

@@ -6,13 +6,14 @@ use std::time::Duration;
 use blixard_core::LeaseRequest;
 use blixard_runtime::trace::TraceContext;
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
 use super::environment::{Environment, Group, SnapshotMeta, Vote};
 use super::real::Real;
+use super::wire_forms::Candidacy;
 
 /// Largest frame. A batch of log entries is far smaller, because the log store limits it.
 pub(super) const FRAME_BYTES_MAX: usize = 16 << 20;
@@ -39,8 +40,8 @@ pub(super) type SnapshotHash = [u8; 32];
 #[serde(bound = "")]
 pub(super) enum Request<E: Environment> {
     Append(AppendEntriesRequest<Group<E>>),
-    Vote(VoteRequest<Group<E>>),
-    PreVote(VoteRequest<Group<E>>),
+    Vote(Candidacy),
+    PreVote(Candidacy),
     /// A snapshot. This many bytes of content follow.
     Snapshot(Vote, SnapshotMeta, u64),
     Transfer(TransferLeaderRequest<Group<E>>),

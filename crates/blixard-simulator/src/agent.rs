@@ -12,10 +12,9 @@ use blixard_core::{
     Actor, AgentStep, AgentStepKind, Ages, Change, Command, DiskId, ImageId, LocalImage, LocalView,
     LocalVm, LocalVmState, UnixMs, VmId, reconcile,
 };
-use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
 use parking_lot::Mutex;
 
+use super::executor;
 use super::guards;
 use super::member::Raft;
 use super::planted::Planted;
@@ -364,8 +363,8 @@ fn stop(world: &Arc<World>, number: u64, vm: VmId) {
     let world = world.clone();
     let delay = world.rng.millis(10, 3_000);
     // This task belongs to the guest, so it runs outside of the node's process.
-    drop(SimRuntime::spawn(async move {
-        SimRuntime::sleep(delay).await;
+    drop(executor::spawn(async move {
+        executor::sleep(delay).await;
         end_guest(&world, number, vm, run, "shut down", since.plus_ms(3_000));
     }));
 }

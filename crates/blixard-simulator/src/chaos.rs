@@ -3,9 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
-
+use super::executor;
 use super::network::NetworkConditions;
 use super::node::{self, StartMode};
 use super::world::{World, id};
@@ -13,7 +11,7 @@ use super::world::{World, id};
 /// Injects faults until `World::end_faults` is called.
 pub(crate) async fn run(world: Arc<World>) {
     while !world.faults_ended() {
-        SimRuntime::sleep(world.rng.millis(100, 2_500)).await;
+        executor::sleep(world.rng.millis(100, 2_500)).await;
         let Some(number) = world.rng.pick(&world.numbers()).copied() else {
             continue;
         };
@@ -79,8 +77,8 @@ fn crash_with(world: &Arc<World>, number: u64, power_lost: bool) {
     } else {
         world.rng.millis(20, 5_000)
     };
-    drop(SimRuntime::spawn(async move {
-        SimRuntime::sleep(down).await;
+    drop(executor::spawn(async move {
+        executor::sleep(down).await;
         restart(&world, number);
     }));
 }
@@ -113,8 +111,8 @@ fn pause_for_a_while(world: &Arc<World>, number: u64) {
         oracle.note(&format!("node {number} is paused"));
     });
     let time = world.rng.millis(50, 5_000);
-    drop(SimRuntime::spawn(async move {
-        SimRuntime::sleep(time).await;
+    drop(executor::spawn(async move {
+        executor::sleep(time).await;
         process.resume();
     }));
 }
@@ -143,7 +141,7 @@ pub(crate) async fn transfer_leadership_to(world: &Arc<World>, to: u64) {
         if raft.view().is_leader() && number != to && raft.view().voters.contains(&id(to)) {
             let handing =
                 process.spawn(async move { raft.transfer_leadership(id(to)).await.is_ok() });
-            let _ = SimRuntime::timeout(Duration::from_secs(1), handing).await;
+            let _ = executor::timeout(Duration::from_secs(1), handing).await;
         }
     }
 }

@@ -12,9 +12,8 @@ use blixard_core::{
     FeatureLevel, Mebibytes, Outcome, RequestId, RequestKey, RestartPolicy, Settings, UnixMs,
     VmDefinition, VmId, VmName,
 };
-use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
 
+use super::executor;
 use super::member::Raft;
 use super::node::{self, OUTSIDE, StartMode, USER, image};
 use super::oracle::number_of;
@@ -101,7 +100,7 @@ pub(crate) async fn registers(world: Arc<World>, client: u8) {
     let mut number = 0;
     let mut last: Option<Command> = None;
     while !world.faults_ended() {
-        SimRuntime::sleep(world.rng.millis(5, 80)).await;
+        executor::sleep(world.rng.millis(5, 80)).await;
         if world.rng.percent(45) {
             read(&world, from).await;
             continue;
@@ -224,7 +223,7 @@ pub(crate) async fn vms(world: Arc<World>) {
     let mut vms: Vec<VmId> = Vec::new();
     let mut count: u64 = 0;
     while !world.faults_ended() {
-        SimRuntime::sleep(world.rng.millis(100, 900)).await;
+        executor::sleep(world.rng.millis(100, 900)).await;
         let change = match world.rng.pick(&vms).copied() {
             Some(vm) if vms.len() >= VMS_MAX || world.rng.percent(60) => {
                 match world.rng.between(0, 4) {
@@ -286,7 +285,7 @@ pub(crate) async fn vms(world: Arc<World>) {
 pub(crate) async fn invalid_placements(world: Arc<World>) {
     let from = OUTSIDE + 101;
     while !world.faults_ended() {
-        SimRuntime::sleep(world.rng.millis(300, 1500)).await;
+        executor::sleep(world.rng.millis(300, 1500)).await;
         let node = any_node(&world);
         let Some((raft, _)) = world.raft_of(node) else {
             continue;
@@ -335,7 +334,7 @@ pub(crate) async fn invalid_placements(world: Arc<World>) {
 pub(crate) async fn operator(world: Arc<World>, members_min: usize) {
     let from = OUTSIDE + 102;
     while !world.faults_ended() {
-        SimRuntime::sleep(world.rng.millis(2_000, 8_000)).await;
+        executor::sleep(world.rng.millis(2_000, 8_000)).await;
         let (members, others): (Vec<u64>, Vec<u64>) = world
             .numbers()
             .into_iter()
@@ -409,12 +408,12 @@ async fn remove(world: &Arc<World>, from: u64, number: u64) {
         oracle.note(&format!("node {number} was removed"));
     });
     let world = world.clone();
-    drop(SimRuntime::spawn(async move {
+    drop(executor::spawn(async move {
         // The node's process may learn of its removal late, and then still sends requests. Its guests end with it.
         let learns_soon = world.rng.percent(50);
         let mut node_removed = false;
         for _ in 0..200 {
-            SimRuntime::sleep(Duration::from_millis(100)).await;
+            executor::sleep(Duration::from_millis(100)).await;
             let mut others = nodes(&world).into_iter().filter(|other| *other != number);
             let knows_removal = |raft: &Raft| {
                 raft.read(|state| state.removed.contains(&key)) && !raft.members().contains(&key)
@@ -431,7 +430,7 @@ async fn remove(world: &Arc<World>, from: u64, number: u64) {
         if node_removed {
             world.with_oracle(|oracle| oracle.node_removed(key));
         }
-        SimRuntime::sleep(if learns_soon {
+        executor::sleep(if learns_soon {
             Duration::from_millis(10)
         } else {
             world.rng.millis(2_000, 15_000)

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use redb::StorageBackend;
 
+use super::executor::virtual_ns;
 use super::rng::SeededRng;
-use super::thread::virtual_ns;
 
 /// Size of a sector, which a disk writes either completely or not at all.
 const SECTOR_BYTES: usize = 512;

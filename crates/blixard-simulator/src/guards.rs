@@ -7,9 +7,8 @@ use std::time::Duration;
 use blixard_core::{
     Enforcer, GuardRequest, GuardStep, Halted, HolderId, LocalVmState, Placement, VmId,
 };
-use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
 
+use super::executor;
 use crate::fleet::{Fleet, Guard, Guest, HostState, Oracle, true_ms};
 use crate::planted::Planted;
 use crate::world::{World, exited};
@@ -141,7 +140,7 @@ pub(crate) fn give(world: &World, number: u64, vm: VmId, request: GuardRequest) 
 /// Never returns.
 pub(crate) async fn run(world: Arc<World>) {
     loop {
-        SimRuntime::sleep(TICK).await;
+        executor::sleep(TICK).await;
         world.with_fleet(
             |Fleet {
                  hosts,

@@ -22,6 +22,7 @@ mod agent;
 mod chaos;
 mod clients;
 mod disk;
+mod executor;
 mod failover;
 mod fleet;
 mod guards;
@@ -33,15 +34,12 @@ mod planted;
 mod process;
 mod rng;
 mod runtime;
-mod thread;
+mod watch;
 mod world;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
-
-use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
 
 use clients::{invalid_placements, operator, registers, vms};
 use network::NetworkConditions;
@@ -69,11 +67,7 @@ pub struct Report {
 
 /// Runs one cluster with faults for `seconds` of virtual time, then without faults until it has recovered.
 pub fn run(seed: u64, seconds: u64, planted: Option<Planted>) -> Report {
-    let mut runtime = SimRuntime::with_seed(seed);
-    let report = runtime.block_on(simulate(seed, seconds, planted));
-    // This drops the tasks that are left of the nodes' processes.
-    drop(runtime);
-    report
+    executor::run(seed, simulate(seed, seconds, planted))
 }
 
 async fn simulate(seed: u64, seconds: u64, planted: Option<Planted>) -> Report {
@@ -92,7 +86,7 @@ async fn simulate(seed: u64, seconds: u64, planted: Option<Planted>) -> Report {
     }
     let members_min = usize::from(world.rng.percent(70)) + 2;
     // A cluster that is still being created has no data to lose, so the faults begin after 2 s.
-    SimRuntime::sleep(Duration::from_secs(2)).await;
+    executor::sleep(Duration::from_secs(2)).await;
     if has_failover {
         // One fault of this scenario takes several seconds.
         failover::run(&world, Duration::from_secs(2 * seconds)).await;
@@ -117,13 +111,13 @@ async fn simulate(seed: u64, seconds: u64, planted: Option<Planted>) -> Report {
 
 /// Runs clients, an operator and faults for this time.
 async fn run_clients(world: &Arc<World>, members_min: usize, seconds: u64) {
-    let users = (1..=4).map(|client| SimRuntime::spawn(registers(world.clone(), client)));
+    let users = (1..=4).map(|client| executor::spawn(registers(world.clone(), client)));
     let mut tasks: Vec<_> = users.collect();
-    tasks.push(SimRuntime::spawn(vms(world.clone())));
-    tasks.push(SimRuntime::spawn(invalid_placements(world.clone())));
-    tasks.push(SimRuntime::spawn(operator(world.clone(), members_min)));
-    tasks.push(SimRuntime::spawn(chaos::run(world.clone())));
-    SimRuntime::sleep(Duration::from_secs(seconds)).await;
+    tasks.push(executor::spawn(vms(world.clone())));
+    tasks.push(executor::spawn(invalid_placements(world.clone())));
+    tasks.push(executor::spawn(operator(world.clone(), members_min)));
+    tasks.push(executor::spawn(chaos::run(world.clone())));
+    executor::sleep(Duration::from_secs(seconds)).await;
     world.end_faults();
     for task in tasks {
         if let Err(error) = task.await {
@@ -147,7 +141,7 @@ async fn recover(world: &Arc<World>) {
             }
         }
         stop_removed_nodes(world);
-        SimRuntime::sleep(Duration::from_secs(1)).await;
+        executor::sleep(Duration::from_secs(1)).await;
         match check_recovered(world).await {
             Ok(()) => {
                 world.with_oracle(|oracle| oracle.note(&format!("recovered after {second} s")));

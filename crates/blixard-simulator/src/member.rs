@@ -19,16 +19,15 @@ use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, IOFlushed, LogState, RaftLogStorage, RaftStateMachine};
-use openraft::{AsyncRuntime, EntryPayload, OptionalSend, RaftLogReader, RaftSnapshotBuilder};
-use openraft_rt_sim::SimRuntime;
+use openraft::{EntryPayload, OptionalSend, RaftLogReader, RaftSnapshotBuilder};
 use parking_lot::Mutex;
 use redb::{Database, StorageBackend};
 use tokio::sync::mpsc;
 
+use super::executor::{self, virtual_ns};
 use super::planted::Planted;
 use super::process::{HostInstant, Process, current};
 use super::runtime::{self, Runtime, wall_clock};
-use super::thread::virtual_ns;
 
 /// This cluster's member of the Raft group, on a simulated host.
 pub(crate) type Raft = blixard_consensus::Raft<Simulated>;
@@ -337,7 +336,7 @@ impl RaftStateMachine<Group<Simulated>> for Applier {
 /// Waits until the disk of the current host has completed all requested flushes.
 async fn flushed(process: Option<Arc<Process>>) {
     let until = process.map_or(0, |process| process.hardware.disk.busy_until());
-    SimRuntime::sleep(Duration::from_nanos(until.saturating_sub(virtual_ns()))).await;
+    executor::sleep(Duration::from_nanos(until.saturating_sub(virtual_ns()))).await;
 }
 
 /// Simulated hosts. Each function concerns the host of the current task.

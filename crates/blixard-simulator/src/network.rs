@@ -13,15 +13,13 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
-use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 
+use super::executor::{self, virtual_ns};
 use super::process::Process;
 use super::rng::SeededRng;
-use super::thread::virtual_ns;
 
 /// Idle time after which a connection ends.
 const IDLE: Duration = Duration::from_secs(3);
@@ -142,7 +140,7 @@ impl Network {
 
     /// Waits for the delay of one packet. Returns false when the direction is cut, so that the packet is lost.
     pub(crate) async fn deliver(&self, from: u64, to: u64) -> bool {
-        SimRuntime::sleep(self.delay()).await;
+        executor::sleep(self.delay()).await;
         !self.is_cut(from, to)
     }
 
@@ -154,8 +152,8 @@ impl Network {
         drop(count);
         self.cuts.lock().insert((from, to), this);
         let network = self.clone();
-        drop(SimRuntime::spawn(async move {
-            SimRuntime::sleep(IDLE).await;
+        drop(executor::spawn(async move {
+            executor::sleep(IDLE).await;
             let is_same = network.cuts.lock().get(&(from, to)) == Some(&this);
             if is_same {
                 network.end_streams(|stream| stream.is_between(from, to));
@@ -177,8 +175,8 @@ impl Network {
         } else {
             IDLE
         };
-        drop(SimRuntime::spawn(async move {
-            SimRuntime::sleep(after).await;
+        drop(executor::spawn(async move {
+            executor::sleep(after).await;
             if process.has_ended() || process.is_paused() {
                 network.end_streams(|stream| stream.is_of(&process));
             }
@@ -228,14 +226,14 @@ impl Network {
         let (packets, mut queue) = mpsc::unbounded_channel::<(u64, Bytes)>();
         let network = self.clone();
         let carried = flow.clone();
-        drop(SimRuntime::spawn(async move {
+        drop(executor::spawn(async move {
             while let Some((arrives_at, bytes)) = queue.recv().await {
-                SimRuntime::sleep(Duration::from_nanos(
+                executor::sleep(Duration::from_nanos(
                     arrives_at.saturating_sub(virtual_ns()),
                 ))
                 .await;
                 while network.is_cut(from, to) {
-                    SimRuntime::sleep(RESEND).await;
+                    executor::sleep(RESEND).await;
                     if carried.lock().is_broken {
                         return;
                     }

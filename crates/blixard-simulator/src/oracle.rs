@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use blixard_core::{EndpointId, ImageId, NodeId, Resources, State, VmId};
 
-use super::thread::virtual_ns;
+use super::executor::virtual_ns;
 
 /// The oracle's knowledge about a register.
 #[derive(Debug, Clone, Default)]

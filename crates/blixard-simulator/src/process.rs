@@ -14,13 +14,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::disk::Disk;
-use super::thread::virtual_ns;
+use super::executor::{self, virtual_ns};
 
 /// Rate of an exact clock, in parts per million.
 pub(crate) const RIGHT_PPM: u64 = 1_000_000;
@@ -141,7 +139,7 @@ impl Process {
         inner.next_task += 1;
         inner.tasks.insert(number, Some(work));
         drop(inner);
-        drop(SimRuntime::spawn(Step {
+        drop(executor::spawn(Step {
             process: self.clone(),
             number,
         }));
@@ -309,5 +307,13 @@ impl std::ops::Sub for HostInstant {
 impl openraft::Instant for HostInstant {
     fn now() -> Self {
         Self::now()
+    }
+
+    fn checked_add(&self, time: Duration) -> Option<Self> {
+        self.0.checked_add(nanos(time)).map(Self)
+    }
+
+    fn checked_sub(&self, time: Duration) -> Option<Self> {
+        self.0.checked_sub(nanos(time)).map(Self)
     }
 }

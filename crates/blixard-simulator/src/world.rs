@@ -10,12 +10,11 @@ use blixard_consensus::{Incoming, Link, Outgoing};
 use blixard_core::{Command, EndpointId, ImageId, LocalVm, LocalVmState, NodeId, UnixMs, VmId};
 use futures::FutureExt;
 use futures::future::BoxFuture;
-use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
 use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 
 use super::disk::Disk;
+use super::executor;
 use super::fleet::Fleet;
 use super::member::Raft;
 use super::network::Network;
@@ -300,7 +299,7 @@ impl Link for SimLink {
             };
             let own = process.hardware.number;
             let unreachable = async |world: &World| {
-                SimRuntime::sleep(world.rng.millis(50, DIAL_MS_MAX)).await;
+                executor::sleep(world.rng.millis(50, DIAL_MS_MAX)).await;
                 Err(io::ErrorKind::TimedOut.into())
             };
             let Some(number) = world.number_of(peer) else {
@@ -341,7 +340,7 @@ pub(crate) async fn within<T>(
     time: Duration,
     answer: impl Future<Output = Result<T, NoAnswer>> + Send,
 ) -> Result<T, NoAnswer> {
-    SimRuntime::timeout(time, answer)
+    executor::timeout(time, answer)
         .await
         .unwrap_or(Err(NoAnswer::Lost))
 }

@@ -7,8 +7,6 @@ use toml::{Table, Value};
 
 /// Each crate of the workspace with the crates that it may use. Every crate must be in this list.
 const CRATES: &[(&str, &[&str])] = &[
-    // Only openraft uses it.
-    ("base2histogram", &[]),
     ("blixard-core", &[]),
     ("blixard-disks", &["blixard-core"]),
     (

@@ -42,17 +42,7 @@ const EFFECTS: &[Effect] = &[
     },
     Effect {
         rule: "consensus",
-        matches: |path| {
-            is_crate(
-                path,
-                &[
-                    "openraft",
-                    "openraft_rt",
-                    "openraft_rt_tokio",
-                    "openraft_rt_sim",
-                ],
-            )
-        },
+        matches: |path| is_crate(path, &["openraft", "openraft_rt", "openraft_rt_tokio"]),
         // The simulator provides the virtual clock and the tasks on which openraft runs.
         allowed_folders: &[
             "crates/blixard-consensus/src/",

@@ -8,8 +8,6 @@ use toml::Table;
 
 const HACK: &str = "workspace-hack";
 const HACK_MANIFEST: &str = "crates/workspace-hack/Cargo.toml";
-/// `workspace-hack` itself depends on this crate, through openraft. The crate uses no package.
-const BELOW_HACK: &str = "crates/base2histogram/Cargo.toml";
 
 /// Manifest of a crate of the workspace.
 struct Member<'a> {
@@ -27,7 +25,7 @@ pub(super) fn check(tree: &Tree) -> Result<Vec<Finding>> {
     let mut findings = Vec::new();
     let mut used_packages = Vec::new();
     for member in &members {
-        if [HACK_MANIFEST, BELOW_HACK].contains(&member.path) {
+        if member.path == HACK_MANIFEST {
             continue;
         }
         if !find(member, HACK).is_some_and(|dependency| dependency.is_for_tests) {

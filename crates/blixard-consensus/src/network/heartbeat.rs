@@ -1,9 +1,9 @@
 //! Sends one heartbeat, and waits for its answer also on a full link.
 //!
-//! openraft would wait for one heartbeat interval. If packets queue on the link for that long, every answer comes too
-//! late, and the leader loses its lease and its leadership. So the wait here is longer. openraft sends no other
-//! heartbeat in that time, and the member must not take that for silence, so the same heartbeat is repeated. An answer
-//! to any repetition counts: each was sent after the time that openraft records for the heartbeat.
+//! openraft suggests a wait of less than one heartbeat interval. If packets queue on the link for that long, every
+//! answer comes too late, and the leader loses its lease and its leadership. So the wait here is longer. openraft sends
+//! no other heartbeat in that time, and the member must not take that for silence, so the same heartbeat is repeated.
+//! An answer to any repetition counts: each was sent after the time that openraft records for the heartbeat.
 
 use std::io;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use openraft::errors::RPCError;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 
 use super::{Peer, ask, unreachable};
 use crate::environment::{Environment, Group};
@@ -20,6 +20,7 @@ use crate::heartbeats::{Heartbeats, REPEAT_EVERY};
 use crate::link::Link;
 use crate::settings::{HEARTBEAT_TIMEOUT, request_timeout};
 use crate::wire::Request;
+use crate::wire_forms::AppendAnswer;
 
 /// Time between two repetitions for a voter, as a multiple of the time limit that openraft suggests for the call. The
 /// result is about two heartbeat intervals.
@@ -32,7 +33,7 @@ impl<E: Environment> Peer<E> {
         &mut self,
         request: AppendEntriesRequest<Group<E>>,
         suggested: Duration,
-    ) -> Result<StreamAppendResult<Group<E>>, RPCError<Group<E>>> {
+    ) -> Result<AppendResult<Group<E>>, RPCError<Group<E>>> {
         if let Some(pause) = self.heartbeats.pause() {
             if !self.is_for_heartbeats {
                 return self.paced_heartbeat(request, pause).await;
@@ -62,7 +63,7 @@ impl<E: Environment> Peer<E> {
             answer = repetitions.until_answered(suggested) => answer,
         };
 
-        let answer = answer.into_stream_result(known, known);
+        let answer = answer.into_result(known, known);
         if let Ok(answer) = &answer {
             heartbeat.answered(*answer);
         }
@@ -79,7 +80,7 @@ struct Repetitions<'a, E: Environment> {
 }
 
 impl<E: Environment> Repetitions<'_, E> {
-    async fn until_answered(&self, suggested: Duration) -> AppendEntriesResponse<Group<E>> {
+    async fn until_answered(&self, suggested: Duration) -> AppendAnswer {
         let mut interval = E::stretched(suggested * REPEAT_TIMES);
         if self.heartbeats.is_learner() {
             interval = interval.max(REPEAT_EVERY);
@@ -105,7 +106,7 @@ impl<E: Environment> Repetitions<'_, E> {
         }
     }
 
-    async fn send(&self) -> Option<AppendEntriesResponse<Group<E>>> {
+    async fn send(&self) -> Option<AppendAnswer> {
         let deadline = E::now() + HEARTBEAT_TIMEOUT;
         let answer = ask::<E, Result<_, String>>(self.link, self.peer, &self.request, deadline);
         answer.await.ok()?.ok()

@@ -1,6 +1,6 @@
 //! Heartbeats to the learners of a large group.
 //!
-//! openraft asks for a heartbeat at each of its intervals, and `heartbeat.rs` drops the call after as long. A task sends
+//! openraft asks for a heartbeat at each of its intervals, and `heartbeat.rs` drops the call after about as long. A task sends
 //! each heartbeat, and a later call picks its answer up. Calls in between return nothing until they are dropped, because
 //! each answer costs openraft a search through all members.
 //!
@@ -11,20 +11,21 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use openraft::errors::RPCError;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendResult};
 use tokio::sync::oneshot;
 
 use super::{Peer, UnaryStream};
 use crate::environment::{Environment, Group, LogId};
 use crate::heartbeats::REPEAT_EVERY;
 use crate::wire::Request;
+use crate::wire_forms::AppendAnswer;
 
 /// Time limit for an answer, on a LAN.
 const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The answer of the member, and the stream for the next heartbeat.
 type Answered<E> = (
-    Result<AppendEntriesResponse<Group<E>>, RPCError<Group<E>>>,
+    Result<AppendAnswer, RPCError<Group<E>>>,
     Option<UnaryStream>,
 );
 
@@ -42,7 +43,7 @@ impl<E: Environment> Peer<E> {
         &mut self,
         request: AppendEntriesRequest<Group<E>>,
         pause: Duration,
-    ) -> Result<StreamAppendResult<Group<E>>, RPCError<Group<E>>> {
+    ) -> Result<AppendResult<Group<E>>, RPCError<Group<E>>> {
         let known = request.prev_log_id;
         loop {
             let Some((named, answer)) = &mut self.paced.awaited else {
@@ -62,7 +63,7 @@ impl<E: Environment> Peer<E> {
             self.paced.awaited = None;
             if let Ok((answer, stream)) = answered {
                 self.stream = stream;
-                let answer = answer?.into_stream_result(known, known);
+                let answer = answer?.into_result(known, known);
                 // openraft would take a refusal as the answer to the present request. So a refusal of an earlier
                 // heartbeat with another `prev_log_id` is dropped, and a new heartbeat is sent.
                 if answer.is_ok() || named == known {
@@ -138,11 +139,7 @@ mod tests {
                 while let Ok(Some(_)) = read_frame::<Real>(&mut recv, &mut buffer).await {
                     counted.fetch_add(1, Ordering::Relaxed);
                     let mut out = BytesMut::new();
-                    put_frame(
-                        &mut out,
-                        &Ok::<_, String>(AppendEntriesResponse::<Group<Real>>::Success),
-                    )
-                    .unwrap();
+                    put_frame(&mut out, &Ok::<_, String>(AppendAnswer::Success)).unwrap();
                     send.write_all(&out).await.unwrap();
                 }
             }

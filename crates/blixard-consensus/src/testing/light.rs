@@ -17,13 +17,14 @@ use blixard_runtime::clock;
 use blixard_transport::{Protocol, Transport, handler};
 use bytes::BytesMut;
 use openraft::EntryPayload;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 
 use crate::blocks::Received;
 use crate::wire::{Forwarded, KIND_APPEND, Request, decode, put_frame, read_bytes, read_frame};
+use crate::wire_forms::{AppendAnswer, AppendRefusal};
 use crate::{ANSWER_TIMEOUT, Batch, Group, Incoming, Outgoing, Real, network};
 
 /// Interval at which a real member asks for a read index, to learn whether it has a leader.
@@ -89,12 +90,9 @@ impl LightMembers {
                     .last()
                     .map(|entry| entry.log_id)
                     .or(request.prev_log_id);
-                put_frame(
-                    &mut out,
-                    &self
-                        .append(&request)
-                        .into_stream_result(request.prev_log_id, last),
-                )?;
+                let answer = self.append(&request);
+                let result = answer.into_result::<Real>(request.prev_log_id, last);
+                put_frame(&mut out, &result.map_err(AppendRefusal::of))?;
             } else {
                 match decode::<Request<Real>>(&frame)? {
                     Request::Append(request) => {
@@ -134,17 +132,14 @@ impl LightMembers {
         }
     }
 
-    fn append(
-        &self,
-        request: &AppendEntriesRequest<Group<Real>>,
-    ) -> AppendEntriesResponse<Group<Real>> {
+    fn append(&self, request: &AppendEntriesRequest<Group<Real>>) -> AppendAnswer {
         self.leader
             .store(request.vote.leader_id.voted_for, Ordering::Relaxed);
         if request
             .prev_log_id
             .is_some_and(|id| id.index > self.decoded.load(Ordering::Relaxed))
         {
-            return AppendEntriesResponse::Conflict;
+            return AppendAnswer::Conflict;
         }
         for entry in &request.entries {
             if self
@@ -161,7 +156,7 @@ impl LightMembers {
                 }
             }
         }
-        AppendEntriesResponse::Success
+        AppendAnswer::Success
     }
 
     async fn ask<T: serde::de::DeserializeOwned + Send>(

@@ -4,11 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::{AvailabilityChange, Change, Command};
-use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
 
 use super::holder::LONG_LEASE_MS;
 use crate::chaos::{cut, isolate, restart, transfer_leadership_to};
+use crate::executor;
 use crate::fleet::{HostState, true_ms};
 use crate::guards;
 use crate::network::NetworkConditions;
@@ -18,7 +17,7 @@ use crate::runtime;
 use crate::world::World;
 
 async fn wait(world: &World, from_ms: u64, to_ms: u64) {
-    SimRuntime::sleep(world.rng.millis(from_ms, to_ms)).await;
+    executor::sleep(world.rng.millis(from_ms, to_ms)).await;
 }
 
 fn stall_disk(world: &World, number: u64, time: Duration) {
@@ -74,7 +73,7 @@ async fn gentle(world: &Arc<World>, number: u64) {
         1 => {
             let time = world.rng.millis(500, 8_000);
             stall_disk(world, number, time);
-            SimRuntime::sleep(time).await;
+            executor::sleep(time).await;
         }
         2 => pause(world, number, world.rng.millis(100, 1_200)).await,
         kind => {
@@ -96,7 +95,7 @@ async fn pause(world: &World, number: u64, time: Duration) {
     process.pause();
     world.network.stop_answering(&process);
     world.with_oracle(|oracle| oracle.tally.pauses += 1);
-    SimRuntime::sleep(time).await;
+    executor::sleep(time).await;
     process.resume();
 }
 
@@ -146,7 +145,7 @@ async fn harsh(world: &Arc<World>, number: u64) {
             isolate(world, number);
         }
     }
-    SimRuntime::sleep(time).await;
+    executor::sleep(time).await;
     set(world, number, |host| host.stall_after_grant = None);
     restart(world, number);
 }

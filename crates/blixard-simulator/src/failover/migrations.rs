@@ -16,11 +16,10 @@ use blixard_core::steps::{
 use blixard_core::{
     Change, Enforcer, Migration, MigrationChange, MigrationStep, NodeId, PointId, State, VmId,
 };
-use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
 
 use super::worker::Worker;
 use crate::clients::{any_node, client_command, write};
+use crate::executor;
 use crate::fleet::{Guard, Guest, Leaving, true_ms};
 use crate::node::OUTSIDE;
 use crate::planted::Planted;
@@ -42,7 +41,7 @@ pub(super) fn are_wanted(world: &World) -> bool {
 /// Begins and cancels migrations of the VMs up to this number, until the faults end.
 pub(super) async fn request(world: Arc<World>, vms: u8) {
     while !world.faults_ended() {
-        SimRuntime::sleep(world.rng.millis(200, 2_500)).await;
+        executor::sleep(world.rng.millis(200, 2_500)).await;
         let vm = super::vm_id(world.rng.between(1, vms.into()) as u8);
         let node = any_node(&world);
         let new_id = PointId(world.rng.between(0, u64::MAX - 1).to_be_bytes());

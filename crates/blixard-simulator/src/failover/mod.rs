@@ -23,8 +23,6 @@ use std::time::Duration;
 
 use blixard_consensus::lease;
 use blixard_core::{Change, DefineVm, Mebibytes, RestartPolicy, State, Vm, VmDefinition, VmId};
-use openraft::AsyncRuntime;
-use openraft_rt_sim::SimRuntime;
 
 use super::clients::{any_node, client_command, known_definition, write};
 use super::guards;
@@ -32,6 +30,7 @@ use super::member::Raft;
 use super::node::{OUTSIDE, image};
 use super::runtime;
 use super::world::{FailoverHooks, World};
+use crate::executor;
 
 pub(crate) const HOOKS: FailoverHooks = FailoverHooks {
     start_tasks,
@@ -76,7 +75,7 @@ fn start_tasks(world: &Arc<World>, raft: &Raft, number: u64) {
 
 /// Creates the VMs, and then injects faults for this time.
 pub(crate) async fn run(world: &Arc<World>, time: Duration) {
-    drop(SimRuntime::spawn(guards::run(world.clone())));
+    drop(executor::spawn(guards::run(world.clone())));
     for number in 1..=VMS {
         while known_definition(world, vm_id(number)).is_none() {
             let mut create = DefineVm::create(vm_id(number), definition(world, number));
@@ -90,7 +89,7 @@ pub(crate) async fn run(world: &Arc<World>, time: Duration) {
                 )
                 .await,
             );
-            SimRuntime::sleep(Duration::from_millis(100)).await;
+            executor::sleep(Duration::from_millis(100)).await;
         }
     }
     settle(world).await;
@@ -98,13 +97,13 @@ pub(crate) async fn run(world: &Arc<World>, time: Duration) {
     let is_gentle = world.planted.is_none() && world.rng.percent(20);
     world.with_fleet(|fleet| fleet.is_gentle = is_gentle);
     let mut tasks = vec![
-        SimRuntime::spawn(faults::run(world.clone())),
-        SimRuntime::spawn(change_vms(world.clone())),
+        executor::spawn(faults::run(world.clone())),
+        executor::spawn(change_vms(world.clone())),
     ];
     if migrations::are_wanted(world) {
-        tasks.push(SimRuntime::spawn(migrations::request(world.clone(), VMS)));
+        tasks.push(executor::spawn(migrations::request(world.clone(), VMS)));
     }
-    SimRuntime::sleep(time).await;
+    executor::sleep(time).await;
     world.end_faults();
     for task in tasks {
         if let Err(error) = task.await {
@@ -133,7 +132,7 @@ fn definition(world: &World, number: u8) -> VmDefinition {
 /// Restarts VMs, and turns the protection of one on and off.
 async fn change_vms(world: Arc<World>) {
     while !world.faults_ended() {
-        SimRuntime::sleep(world.rng.millis(200, 6_000)).await;
+        executor::sleep(world.rng.millis(200, 6_000)).await;
         let change = match known_definition(&world, vm_id(1)).filter(|_| world.rng.percent(60)) {
             Some(mut definition) => {
                 definition.ha = !definition.ha;
@@ -187,7 +186,7 @@ fn find_unsettled(world: &World, state: &State) -> Option<String> {
 pub(crate) async fn settle(world: &World) {
     let mut lacking = None;
     for _ in 0..SETTLE_S * 2 {
-        SimRuntime::sleep(Duration::from_millis(500)).await;
+        executor::sleep(Duration::from_millis(500)).await;
         let Some((raft, _)) = world.raft_of(1) else {
             continue;
         };

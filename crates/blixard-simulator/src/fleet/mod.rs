@@ -8,7 +8,7 @@ use std::time::Duration;
 use blixard_core::steps::{FollowedMigrations, PointInfo};
 use blixard_core::{Enforcer, OperationId, Permit, Point, PointId, PointMark, State, VmId};
 
-use super::thread::virtual_ns;
+use super::executor::virtual_ns;
 pub(crate) use oracle::{Guest, Oracle};
 
 /// Everything of the scenario with protected VMs that outlives the process of a node.

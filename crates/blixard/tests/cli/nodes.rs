@@ -151,11 +151,8 @@ fn a_new_node_has_no_large_tables() {
         .find_map(|line| line.strip_prefix("RssAnon:"))
         .unwrap();
     let kib: u64 = line.trim().trim_end_matches(" kB").parse().unwrap();
-    // The published base2histogram adds 24 MiB to about 12.
-    assert!(
-        kib < 28 << 10,
-        "{kib} KiB; is the patch of base2histogram in use?"
-    );
+    // A node has about 12 MiB. The histograms of an alpha of openraft once added 24 MiB.
+    assert!(kib < 28 << 10, "{kib} KiB");
 }
 
 #[test]
