@@ -563,6 +563,17 @@ pub(crate) fn raft_appends() -> Examples {
     ])
 }
 
+pub(crate) fn raft_feeds() -> Examples {
+    let sightings = vec![(7_u64, 350_u32, 61_u64), (900, 0, 62)];
+    let vote = ((3_u64, Some(1_u64)), true);
+    let position = Some((vote, (3_u64, 64_u64), Some(400_u32)));
+    named([
+        ("pull", postcard(&(63_u64, 62_u64, 3_u64, sightings))),
+        ("status", postcard(&(0_u8, position, true))),
+        ("purged", postcard(&(1_u8, 2_u8))),
+    ])
+}
+
 pub(crate) fn raft_streams() -> Examples {
     let vote = ((3_u64, Some(1_u64)), true);
     let log_id = (3_u64, 9_u64);
@@ -856,6 +867,13 @@ pub(crate) fn requests() -> Examples {
             with_body(
                 "PUT /v1/targets/nas",
                 json!({ "location": "s3://bucket/path", "region": "eu" }),
+            ),
+        ),
+        (
+            "target_limit",
+            with_body(
+                "PUT /v1/targets/nas/limit",
+                json!({ "bytes_per_s": 2_097_152, "hours": "08:00-23:00 Europe/Berlin" }),
             ),
         ),
         (

@@ -308,6 +308,13 @@ pub const TARGETS: &[Target] = &[
         ..PLAIN
     },
     Target {
+        name: "raft_feed",
+        decode: node::raft_feed,
+        examples: examples::raft_feeds,
+        has_end: false,
+        ..PLAIN
+    },
+    Target {
         name: "raft_stream",
         decode: node::raft_stream,
         examples: examples::raft_streams,

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::io;
 
 use bytes::{Bytes, BytesMut};
+use openraft::EntryPayload;
 use openraft::raft::AppendEntriesRequest;
 
 use super::environment::{Entry, Environment, Group, LogId};
@@ -20,7 +21,11 @@ pub(super) const BLOCK_ENTRIES: u64 = 64;
 const KEPT_BYTES_MAX: usize = 2 << 20;
 /// Fewest entries of a request that are worth compressing.
 const COMPRESSED_ENTRIES_MIN: usize = 8;
+/// Size from which fewer entries are worth it too. One entry may hold a batch of many commands.
+const COMPRESSED_BYTES_MIN: usize = 4 << 10;
 const ZSTD_LEVEL: i32 = 1;
+/// Upper estimate of an entry's size without its command.
+const ENTRY_OVERHEAD_BYTES: usize = 256;
 
 /// The newest whole blocks, compressed.
 #[derive(Debug, Default)]
@@ -38,7 +43,8 @@ impl Blocks {
         buffer: &mut BytesMut,
         mut request: AppendEntriesRequest<Group<E>>,
     ) -> io::Result<()> {
-        if request.entries.len() < COMPRESSED_ENTRIES_MIN {
+        let bytes: usize = request.entries.iter().map(entry_bytes).sum();
+        if request.entries.len() < COMPRESSED_ENTRIES_MIN && bytes < COMPRESSED_BYTES_MIN {
             return put_frame(buffer, &request);
         }
         let entries = std::mem::take(&mut request.entries);
@@ -65,6 +71,14 @@ impl Blocks {
             self.bytes -= oldest.len();
         }
         Ok(compressed)
+    }
+}
+
+/// Approximate size of an entry on the wire.
+pub(super) fn entry_bytes(entry: &Entry) -> usize {
+    match &entry.payload {
+        EntryPayload::Normal(logged) => logged.0.len() + ENTRY_OVERHEAD_BYTES,
+        EntryPayload::Blank | EntryPayload::Membership(_) => ENTRY_OVERHEAD_BYTES,
     }
 }
 
@@ -134,7 +148,6 @@ pub fn reread_append(frame: &[u8], bytes_max: usize) -> io::Result<Vec<u8>> {
 mod tests {
     use std::ops::Range;
 
-    use openraft::EntryPayload;
     use openraft::vote::leader_id_std::CommittedLeaderId;
 
     use super::*;

@@ -22,7 +22,7 @@ use openraft::{
 use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot};
 
-/// Number of members above which a cluster is large.
+/// Number of members above which a Raft group is large.
 pub(super) const LARGE_MEMBERS: usize = 64;
 /// Pause between two sends of entries in a large cluster, for each of its members. This allows 1,000 sends a second.
 const PAUSE_PER_MEMBER: Duration = Duration::from_millis(1);
@@ -37,12 +37,27 @@ pub(crate) struct TaskGuard(
     #[expect(dead_code, reason = "its drop ends the task")] oneshot::Sender<()>,
 );
 
+/// A bug in the feed, with which the simulator shows that it finds such bugs.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FeedBug {
+    /// A source passes on its whole log as committed.
+    PassesUncommitted,
+    /// A source keeps a receiver that needs entries which the source has purged.
+    IgnoresGap,
+    /// A receiver knows only its first source.
+    KeepsSource,
+}
+
 /// Everything outside of this crate that the progress of a member depends on, except its disk and its network.
 pub trait Environment: Debug + Clone + Copy + Default + Eq + Ord + Send + Sync + 'static {
     /// Runtime for openraft.
     type Runtime: AsyncRuntime;
     /// State machine for openraft: [`Machine`](super::Machine), or a wrapper around it.
     type StateMachine: RaftStateMachine<Group<Self>, SnapshotData = Bytes>;
+
+    /// Number of members of its site that one source of the feed serves. With 32, two levels hold the largest site.
+    const FEED_FAN_OUT: usize = 32;
 
     /// Reads the monotonic clock.
     fn now() -> Instant;
@@ -92,6 +107,12 @@ pub trait Environment: Debug + Clone + Copy + Default + Eq + Ord + Send + Sync +
     /// Returns the pause of a leader after each send to a learner, if a cluster with this many members needs one.
     fn learner_pause(members: usize) -> Option<Duration> {
         (members > LARGE_MEMBERS).then(|| PAUSE_PER_MEMBER * members as u32)
+    }
+
+    /// Returns true if the simulator has planted this bug.
+    #[doc(hidden)]
+    fn has_feed_bug(_: FeedBug) -> bool {
+        false
     }
 
     /// Returns the time limit for an answer that would have the limit `time` on a LAN.

@@ -179,10 +179,14 @@ impl FailureDetector {
     /// Returns true when this node has led `term` for longer than `time`. A member without an answer by then counts
     /// as silent.
     pub(super) fn leads_longer_than(&self, term: u64, time: Duration, now: Instant) -> bool {
-        let Some((led_term, since)) = self.silences().leader_term else {
-            return false;
-        };
-        led_term == term && now.saturating_duration_since(since) > time
+        self.leads_since(term)
+            .is_some_and(|since| now.saturating_duration_since(since) > time)
+    }
+
+    /// Returns the time at which this node has noticed that it leads `term`.
+    pub(super) fn leads_since(&self, term: u64) -> Option<Instant> {
+        let (led_term, since) = self.silences().leader_term?;
+        (led_term == term).then_some(since)
     }
 }
 

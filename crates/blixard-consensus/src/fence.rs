@@ -14,6 +14,7 @@ use std::sync::{Arc, OnceLock};
 
 use blixard_core::{Generation, LogPosition, State};
 use bytes::Bytes;
+use openraft::entry::RaftEntry;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use parking_lot::Mutex;
 
@@ -42,6 +43,18 @@ pub(super) fn position(id: LogId) -> LogPosition {
         term: id.leader_id.term,
         index: id.index,
     }
+}
+
+/// Ids of all entries that a leader's request names.
+pub(super) fn ids<E: Environment>(
+    request: &AppendEntriesRequest<Group<E>>,
+) -> impl Iterator<Item = LogId> {
+    let sent = request.entries.iter().map(RaftEntry::log_id);
+    request
+        .prev_log_id
+        .into_iter()
+        .chain(sent)
+        .chain(request.leader_commit)
 }
 
 fn generation(id: LogId) -> Generation {

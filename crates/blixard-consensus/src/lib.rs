@@ -2,7 +2,7 @@
 //!
 //! This crate owns the Raft group, its log and snapshots on disk, and its traffic. It hides openraft: besides it, only
 //! the simulator uses openraft's types. It makes no decisions about the cluster: [`blixard_core`] does, and `leader/`
-//! proposes membership changes. A follower forwards proposals to the leader. Every proposal succeeds or fails; none is
+//! proposes membership changes. In a large cluster, `feed/` has members pass the log on. A follower forwards proposals to the leader. Every proposal succeeds or fails; none is
 //! dropped. [`Raft::shutdown`] stops this node's member.
 
 mod applied;
@@ -12,6 +12,7 @@ mod changed_vms;
 mod environment;
 mod erasure;
 mod failure_detector;
+mod feed;
 mod fence;
 mod files;
 mod gathering;
@@ -22,6 +23,7 @@ mod level_gate;
 mod link;
 mod log;
 mod machine;
+mod member_list;
 mod membership;
 mod network;
 mod partial;
@@ -68,10 +70,15 @@ pub use blocks::reread_append;
 // Name of release 0.2.0.
 #[doc(hidden)]
 pub use environment::ApplyResponse as Answer;
+#[doc(hidden)]
+pub use environment::FeedBug;
 pub use environment::{
     ApplyResponse, Elapsed, Entry, Environment, Group, LogId, Logged, Snapshot, SnapshotMeta,
     StoredMembership, Vote,
 };
+use feed::Feed;
+#[doc(hidden)]
+pub use feed::messages::reread_feed;
 use fence::Fence;
 use files::{LOG_FILE, STATE_FILE, storage_error};
 use heartbeats::Voters;
@@ -134,6 +141,7 @@ pub struct Raft<E: Environment = Real> {
     partial: Partial,
     reads: ReadRounds,
     proposals: Arc<gathering::Proposals>,
+    feed: Arc<Feed>,
 }
 
 impl Raft {
@@ -191,6 +199,7 @@ impl Raft {
             metrics,
         )
         .await?;
+        raft.start_feed(config.direct_members);
         tokio::spawn(raft_clock::adapt(
             raft.raft.clone(),
             link,
@@ -294,12 +303,13 @@ impl<E: Environment> Raft<E> {
             partial: Partial::default(),
             reads: ReadRounds::default(),
             proposals: Arc::default(),
+            feed: Arc::default(),
         })
     }
 
     /// Handler of the Raft protocol.
     pub fn handler(&self) -> Handler {
-        server::handler(self.server_context())
+        server::handler(self.clone())
     }
 
     /// Serves one stream of the member with this key until it ends.
@@ -312,41 +322,13 @@ impl<E: Environment> Raft<E> {
         send: Outgoing,
         recv: Incoming,
     ) -> io::Result<()> {
-        server::serve_stream(self.server_context(), peer, send, recv).await
+        server::serve_stream(self, peer, send, recv).await
     }
 
     /// Serves a stream like [`Raft::serve_stream_of`], for an unknown peer. Such a peer gets no lease.
     #[deprecated(since = "0.3.0", note = "use `serve_stream_of`")]
     pub async fn serve_stream(&self, send: Outgoing, recv: Incoming) -> io::Result<()> {
         self.serve_stream_of(EndpointId([0; 32]), send, recv).await
-    }
-
-    fn server_context(&self) -> server::ServerContext<E> {
-        let Self {
-            raft,
-            machine,
-            log_view,
-            gate,
-            grants,
-            detector,
-            fence,
-            link,
-            partial,
-            reads,
-            ..
-        } = self.clone();
-        server::ServerContext {
-            raft,
-            machine,
-            log_view,
-            gate,
-            grants,
-            detector,
-            fence,
-            link,
-            partial,
-            reads,
-        }
     }
 
     /// Returns the node id under which the group knows this node's key, if it differs from the id that this node was
@@ -357,14 +339,16 @@ impl<E: Environment> Raft<E> {
     pub async fn conflicting_id(&self) -> anyhow::Result<Option<NodeId>> {
         // openraft answers this only after it has read the log.
         self.is_initialized().await?;
-        let own = self.link.id().to_string();
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        let mut nodes = metrics.membership_config.membership().nodes();
-        match nodes.find(|(_, node)| node.addr == own) {
-            Some((id, _)) if *id != self.node.0 => Ok(Some(NodeId(*id))),
-            _ => Ok(None),
-        }
+        let own = self.link.id();
+        let in_group = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            let mut nodes = metrics.membership_config.membership().nodes();
+            let found = nodes.find(|(_, node)| node.addr == own.to_string());
+            found.map(|(id, _)| NodeId(*id))
+        };
+        let known = in_group.or_else(|| self.read(|state| Some(state.node_of(&own)?.id)));
+        Ok(known.filter(|id| *id != self.node))
     }
 
     /// Returns true when this node belongs to a group.
@@ -395,19 +379,19 @@ impl<E: Environment> Raft<E> {
         self.machine.trace_of(vm)
     }
 
+    /// Returns the key of a node of the Raft group, or else of a member that the feed serves.
     fn endpoint_of(&self, node: u64) -> Option<EndpointId> {
-        let metrics = self.raft.metrics();
-        let metrics = metrics.borrow_watched();
-        metrics
-            .membership_config
-            .membership()
-            .get_node(&node)?
-            .addr
-            .parse()
-            .ok()
+        let in_group = {
+            let metrics = self.raft.metrics();
+            let metrics = metrics.borrow_watched();
+            let known = metrics.membership_config.membership().get_node(&node);
+            known.and_then(|known| known.addr.parse().ok())
+        };
+        in_group.or_else(|| self.read(|state| Some(state.nodes.get(&NodeId(node))?.endpoint)))
     }
 
-    /// Keys of all members of the Raft group, voters and learners.
+    /// Keys of all members of the Raft group, voters and learners. In a large cluster, the group lacks the members that
+    /// get the log from other members.
     pub fn members(&self) -> Vec<EndpointId> {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();

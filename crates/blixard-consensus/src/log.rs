@@ -24,7 +24,7 @@ use redb::{Database, StorageBackend};
 use tokio::sync::{mpsc, oneshot};
 
 use super::batch::Batch;
-use super::blocks::BLOCK_ENTRIES;
+use super::blocks::{BLOCK_ENTRIES, entry_bytes};
 use super::environment::{Entry, Environment, Group, LogId, Vote};
 use super::settings::APPEND_ENTRIES_MAX;
 pub(super) use commit_mark::LogRequests;
@@ -37,8 +37,6 @@ const BATCH_MAX: usize = 1024;
 /// Maximum bytes of entries in one append request. The receiver has 30 s for a frame, and the slowest expected link
 /// transfers this much in 16 s.
 const BATCH_BYTES_MAX: usize = 512 << 10;
-/// Upper estimate of an entry's size without its command.
-const ENTRY_OVERHEAD_BYTES: usize = 256;
 
 #[derive(Debug, Default)]
 struct Memory {
@@ -115,6 +113,27 @@ impl LogView {
         (agreed, tail)
     }
 
+    /// Index of the first entry that is not purged.
+    pub(super) fn first_index(&self) -> u64 {
+        self.memory().first_index()
+    }
+
+    /// Returns as many entries of a range as one request may have. Returns `None` if the first one is purged.
+    pub(super) fn excerpt(&self, first: u64, last: u64) -> Option<Excerpt> {
+        let memory = self.memory();
+        let skipped = usize::try_from(first.checked_sub(memory.first_index())?).ok()?;
+        let previous = match skipped.checked_sub(1) {
+            Some(position) => Some(memory.entries.get(position)?.log_id()),
+            None => memory.purged,
+        };
+        let end = end_of_request(first, last + 1);
+        let wanted = memory.entries.range(skipped..);
+        let wanted = wanted.take_while(|entry| entry.index() < end);
+        let count = count_that_fits(wanted.clone());
+        let entries = wanted.take(count).cloned().collect();
+        Some(Excerpt { previous, entries })
+    }
+
     /// Entries after an index.
     pub(super) fn after(&self, index: u64) -> Vec<Entry> {
         self.memory()
@@ -138,6 +157,13 @@ impl LogView {
                 EntryPayload::Blank | EntryPayload::Membership(_) => None,
             })
     }
+}
+
+/// Consecutive entries of a log.
+pub(super) struct Excerpt {
+    /// The entry before them.
+    pub(super) previous: Option<LogId>,
+    pub(super) entries: Vec<Entry>,
 }
 
 /// Entries and vote that a node adds to its log while the log is closed.
@@ -341,22 +367,9 @@ impl<E: Environment> RaftLogReader<Group<E>> for LogStore<E> {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        // A full request is probably followed by another. End it at the boundary of a block, so that the next request
-        // begins with a whole block, whose compressed form is cached (`blocks.rs`).
-        let end = if end.saturating_sub(start) >= APPEND_ENTRIES_MAX {
-            end - end % BLOCK_ENTRIES
-        } else {
-            end
-        };
+        let end = end_of_request(start, end);
         let mut entries = self.try_get_log_entries(start..end).await?;
-        let mut bytes = 0;
-        let fits = entries.iter().take_while(|entry| {
-            let first = bytes == 0;
-            bytes += entry_bytes(entry);
-            first || bytes <= BATCH_BYTES_MAX
-        });
-        let count = fits.count();
-        entries.truncate(count);
+        entries.truncate(count_that_fits(entries.iter()));
         Ok(entries)
     }
 
@@ -365,12 +378,26 @@ impl<E: Environment> RaftLogReader<Group<E>> for LogStore<E> {
     }
 }
 
-/// Approximate size of an entry on the wire.
-fn entry_bytes(entry: &Entry) -> usize {
-    match &entry.payload {
-        EntryPayload::Normal(logged) => logged.0.len() + ENTRY_OVERHEAD_BYTES,
-        EntryPayload::Blank | EntryPayload::Membership(_) => ENTRY_OVERHEAD_BYTES,
+/// Returns the index after the last entry of a request for the range `start..end`.
+fn end_of_request(start: u64, end: u64) -> u64 {
+    if end.saturating_sub(start) < APPEND_ENTRIES_MAX {
+        return end;
     }
+    // A full request is probably followed by another. End it at the boundary of a block, so that the next request
+    // begins with a whole block, whose compressed form is cached (`blocks.rs`).
+    let end = start + APPEND_ENTRIES_MAX;
+    end - end % BLOCK_ENTRIES
+}
+
+/// Returns the number of entries that fit into one request. The first always fits.
+fn count_that_fits<'a>(entries: impl Iterator<Item = &'a Entry>) -> usize {
+    let mut bytes = 0;
+    let fitting = entries.take_while(|entry| {
+        let is_first = bytes == 0;
+        bytes += entry_bytes(entry);
+        is_first || bytes <= BATCH_BYTES_MAX
+    });
+    fitting.count()
 }
 
 impl<E: Environment> RaftLogStorage<Group<E>> for LogStore<E> {

@@ -48,6 +48,14 @@ impl<E: Environment> Raft<E> {
             .with_context(|| format!("remove node {node} from the Raft group"))
     }
 
+    /// Removes learners from the group that get the log from the feed.
+    pub(crate) async fn release_learners(&self, nodes: &BTreeSet<NodeId>) -> anyhow::Result<()> {
+        let change = ChangeMembers::RemoveNodes(nodes.iter().map(|node| node.0).collect());
+        self.change_members(change, false)
+            .await
+            .context("leave learners to the members that pass the log on")
+    }
+
     /// Changes the members. openraft waits for a majority without a limit, but the leader has other work, so this
     /// returns after [`ANSWER_TIMEOUT`]. A change that is committed later is still valid.
     async fn change_members(

@@ -119,7 +119,7 @@ impl<E: Environment> Raft<E> {
             .apply(&command)
             .context("remove the lost nodes from the state")?;
 
-        let nodes = {
+        let mut nodes = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow_watched();
             let nodes = metrics.membership_config.membership().nodes();
@@ -128,6 +128,8 @@ impl<E: Environment> Raft<E> {
             stay.map(|(node, known)| (*node, known.clone()))
                 .collect::<BTreeMap<_, _>>()
         };
+        // A member that the feed has served is not in the group.
+        nodes.insert(self.node.0, openraft::BasicNode::new(self.link.id()));
         let alone = Membership::new(vec![BTreeSet::from([self.node.0])], nodes)
             .context("make this node the only voter")?;
         let term = plan.generation.first_term();

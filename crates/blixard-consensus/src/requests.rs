@@ -340,8 +340,8 @@ impl<E: Environment> Raft<E> {
         }
     }
 
-    /// Returns the last known leader for a lease request in a large group, although this node has not heard from that
-    /// leader recently. After a restart, a learner of such a group may get its first heartbeat only after the learner's
+    /// Returns the last known leader for a lease request in a large cluster, although this node has not heard from that
+    /// leader recently. After a restart, a learner of such a cluster may get its first heartbeat only after the learner's
     /// own lease has ended.
     fn unheard_leader_for(
         &self,
@@ -349,7 +349,7 @@ impl<E: Environment> Raft<E> {
         metrics: &openraft::RaftMetrics<crate::Group<E>>,
     ) -> Option<u64> {
         let members = metrics.membership_config.membership().nodes().count();
-        let is_large = E::learner_pause(members).is_some();
+        let is_large = E::learner_pause(members).is_some() || self.members_of_feed().is_some();
         if !is_large || !matches!(request, Request::Lease(_)) {
             return None;
         }

@@ -1,7 +1,6 @@
 //! The receiving side: requests of members to this node's Raft. An invalid frame closes its stream and nothing else.
 
 use std::io;
-use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::{Command, EndpointId, FeatureLevel};
@@ -10,7 +9,6 @@ use blixard_transport::Connection;
 use bytes::{Bytes, BytesMut};
 use futures::{FutureExt, StreamExt};
 
-use openraft::entry::RaftEntry;
 use openraft::errors::{ClientWriteError, Fatal, RaftError};
 use openraft::raft::{AppendEntriesRequest, WriteOption};
 use serde::Serialize;
@@ -20,22 +18,18 @@ use tracing::{Instrument, info_span};
 
 use super::batch::Batch;
 use super::blocks::Received;
-use super::environment::{Environment, Group, LogId, Logged, Snapshot};
-use super::failure_detector::FailureDetector;
-use super::fence::Fence;
-use super::lease::Grants;
+use super::environment::{Environment, Group, Logged, Snapshot};
+use super::fence::ids;
 use super::level_gate::LevelGate;
-use super::link::{Incoming, Link, Outgoing, round_trips_us};
-use super::log::LogView;
+use super::link::{Incoming, Outgoing, round_trips_us};
 use super::machine::{Machine, OpenRaft};
 use super::network::snapshot_timeout;
-use super::partial::Partial;
-use super::read_index::ReadRounds;
 use super::wire::{
-    FRAME_BYTES_MAX, Forwarded, KIND_APPEND, KIND_UNARY, Request, decode, put_frame, read_bytes,
-    read_frame,
+    FRAME_BYTES_MAX, Forwarded, KIND_APPEND, KIND_FEED, KIND_UNARY, Request, decode, in_time,
+    put_frame, read_bytes, read_frame,
 };
 use super::wire_forms::{AppendAnswer, AppendRefusal, StreamAnswer};
+use super::{Raft, feed};
 
 /// Maximum number of received append requests that Raft has not processed. When this queue is full, the reader closes
 /// the stream, and the leader opens another. It must not wait instead: an unread stream would end the whole
@@ -47,29 +41,14 @@ const KIND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time limit for a peer to read an answer. The peer waits for the answer, so it normally reads at once.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Everything that is needed to answer requests of members.
-#[derive(Clone)]
-pub(super) struct ServerContext<E: Environment> {
-    pub(super) raft: OpenRaft<E>,
-    pub(super) machine: Machine<E>,
-    pub(super) log_view: LogView,
-    pub(super) gate: LevelGate<E>,
-    pub(super) grants: Grants<E>,
-    pub(super) detector: FailureDetector,
-    pub(super) fence: Fence,
-    pub(super) link: Arc<dyn Link>,
-    pub(super) partial: Partial,
-    pub(super) reads: ReadRounds,
-}
-
 /// Serves the connection of one member until it ends.
-async fn serve<E: Environment>(context: ServerContext<E>, connection: Connection) {
+async fn serve<E: Environment>(member: Raft<E>, connection: Connection) {
     while let Ok((send, recv)) = connection.accept_bi().await {
-        let context = context.clone();
+        let member = member.clone();
         let peer = connection.remote_id();
         E::spawn(async move {
             let endpoint = EndpointId(*peer.as_bytes());
-            let served = serve_stream(context, endpoint, Box::new(send), Box::new(recv)).await;
+            let served = serve_stream(&member, endpoint, Box::new(send), Box::new(recv)).await;
             if let Err(error) = served
                 && matches!(
                     error.kind(),
@@ -84,14 +63,15 @@ async fn serve<E: Environment>(context: ServerContext<E>, connection: Connection
 
 /// Serves one stream of a member until it ends.
 pub(super) async fn serve_stream<E: Environment>(
-    context: ServerContext<E>,
+    member: &Raft<E>,
     peer: EndpointId,
     send: Outgoing,
     mut recv: Incoming,
 ) -> io::Result<()> {
     match in_time::<E, _>(KIND_TIMEOUT, recv.read_u8()).await? {
-        KIND_APPEND => serve_appends(context, send, recv).await,
-        KIND_UNARY => serve_requests(context, peer, send, recv).await,
+        KIND_APPEND => serve_appends(member, send, recv).await,
+        KIND_UNARY => serve_requests(member, peer, send, recv).await,
+        KIND_FEED => feed::serve(member, peer, send, recv).await,
         other => Err(io::Error::new(
             io::ErrorKind::InvalidData,
             format!("unknown kind of stream: {other}"),
@@ -99,34 +79,24 @@ pub(super) async fn serve_stream<E: Environment>(
     }
 }
 
-/// Fails when a step takes longer than its time limit.
-async fn in_time<E: Environment, T: Send>(
-    limit: Duration,
-    step: impl Future<Output = io::Result<T>> + Send,
-) -> io::Result<T> {
-    let result = E::timeout(limit, step).await;
-    result.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the peer is too slow"))?
-}
-
 async fn serve_appends<E: Environment>(
-    context: ServerContext<E>,
+    member: &Raft<E>,
     mut send: Outgoing,
     mut recv: Incoming,
 ) -> io::Result<()> {
-    let ServerContext {
+    let Raft {
         raft,
         detector,
         fence,
         ..
-    } = context;
-    let appending = raft.clone();
+    } = member;
     let (queue, requests) = mpsc::channel::<AppendEntriesRequest<Group<E>>>(APPEND_QUEUE);
     let reading = async move {
         let mut buffer = BytesMut::new();
         while let Some(frame) = read_frame::<E>(&mut recv, &mut buffer).await? {
             let request = Received::<E>::decode(&frame)?.expand()?;
             fence
-                .admit_leader(&appending, request.vote, ids(&request))
+                .admit_leader(raft, request.vote, ids(&request))
                 .await?;
             detector.record_leader(request.vote, E::now());
             if queue.try_send(request).is_err() {
@@ -159,23 +129,13 @@ async fn serve_appends<E: Environment>(
     Ok(())
 }
 
-/// Ids of all entries that a leader's request names.
-fn ids<E: Environment>(request: &AppendEntriesRequest<Group<E>>) -> impl Iterator<Item = LogId> {
-    let sent = request.entries.iter().map(RaftEntry::log_id);
-    request
-        .prev_log_id
-        .into_iter()
-        .chain(sent)
-        .chain(request.leader_commit)
-}
-
 async fn serve_requests<E: Environment>(
-    context: ServerContext<E>,
+    member: &Raft<E>,
     peer: EndpointId,
     mut send: Outgoing,
     mut recv: Incoming,
 ) -> io::Result<()> {
-    let ServerContext {
+    let Raft {
         raft,
         machine,
         log_view,
@@ -186,7 +146,8 @@ async fn serve_requests<E: Environment>(
         link,
         partial,
         reads,
-    } = context;
+        ..
+    } = member;
     fn put<T: Serialize>(
         out: &mut BytesMut,
         answer: Result<T, impl std::fmt::Display>,
@@ -200,7 +161,7 @@ async fn serve_requests<E: Environment>(
         match decode::<Request<E>>(&frame)? {
             Request::Append(request) => {
                 fence
-                    .admit_leader(&raft, request.vote, ids(&request))
+                    .admit_leader(raft, request.vote, ids(&request))
                     .await?;
                 detector.record_leader(request.vote, E::now());
                 let result = raft.append_entries(request).await;
@@ -217,7 +178,7 @@ async fn serve_requests<E: Environment>(
                 put(&mut out, raft.pre_vote(request).await)?;
             }
             Request::Snapshot(vote, meta, len) => {
-                fence.admit_leader(&raft, vote, meta.last_log_id).await?;
+                fence.admit_leader(raft, vote, meta.last_log_id).await?;
                 detector.record_leader(vote, E::now());
                 let snapshot = in_time::<E, _>(
                     snapshot_timeout(len),
@@ -241,7 +202,7 @@ async fn serve_requests<E: Environment>(
                 from,
                 len,
             } => {
-                fence.admit_leader(&raft, vote, meta.last_log_id).await?;
+                fence.admit_leader(raft, vote, meta.last_log_id).await?;
                 detector.record_leader(vote, E::now());
                 let part = (hash, from, len);
                 let snapshot = partial
@@ -256,23 +217,22 @@ async fn serve_requests<E: Environment>(
             }
             Request::Transfer(request) => {
                 fence
-                    .admit_leader(&raft, *request.from_leader(), None)
+                    .admit_leader(raft, *request.from_leader(), None)
                     .await?;
                 put(&mut out, raft.handle_transfer_leader(request).await)?;
             }
-            Request::Propose(command, trace) => put_frame(
-                &mut out,
-                &propose_locally(&raft, &gate, command, trace).await,
-            )?,
+            Request::Propose(command, trace) => {
+                put_frame(&mut out, &propose_locally(raft, gate, command, trace).await)?
+            }
             Request::ProposeAll(commands) => {
-                put_frame(&mut out, &propose_all_locally(&raft, &gate, commands).await)?
+                put_frame(&mut out, &propose_all_locally(raft, gate, commands).await)?
             }
             Request::ProposeBatch(entry) => {
-                let written = propose_batch_locally(&raft, &machine, &gate, entry).await;
+                let written = propose_batch_locally(raft, machine, gate, entry).await;
                 put_frame(&mut out, &written)?
             }
-            Request::ReadIndex => put_frame(&mut out, &reads.read_index(&raft).await)?,
-            Request::RoundTrips => put_frame(&mut out, &round_trips_us(&*link))?,
+            Request::ReadIndex => put_frame(&mut out, &reads.read_index(raft).await)?,
+            Request::RoundTrips => put_frame(&mut out, &round_trips_us(&**link))?,
             Request::Process => put_frame(&mut out, &link.incarnation())?,
             Request::Lease(request) => put_frame(&mut out, &grants.answer(peer, request).await)?,
             Request::Level => put_frame(&mut out, &FeatureLevel::LATEST.number())?,
@@ -414,8 +374,8 @@ fn no_majority<T>() -> Forwarded<T> {
 }
 
 /// Handler of the Raft protocol.
-pub(super) fn handler<E: Environment>(context: ServerContext<E>) -> blixard_transport::Handler {
-    blixard_transport::handler(move |connection| serve(context.clone(), connection))
+pub(super) fn handler<E: Environment>(member: Raft<E>) -> blixard_transport::Handler {
+    blixard_transport::handler(move |connection| serve(member.clone(), connection))
 }
 
 #[cfg(test)]

@@ -5,6 +5,8 @@ use std::time::Duration;
 use openraft::SnapshotPolicy;
 use serde::{Deserialize, Serialize};
 
+use super::environment::LARGE_MEMBERS;
+
 /// Maximum number of entries in one append request. openraft limits a batch by this number.
 pub(super) const APPEND_ENTRIES_MAX: u64 = 512;
 
@@ -34,6 +36,9 @@ pub struct RaftConfig {
     /// Number of entries that are kept behind a snapshot, so that a node that was away briefly does not need the
     /// snapshot.
     pub keep_entries: u64,
+    /// Size of the largest cluster in which the leader sends the log to each member. In a larger one, members pass the
+    /// log on.
+    pub direct_members: usize,
 }
 
 impl Default for RaftConfig {
@@ -47,6 +52,7 @@ impl Default for RaftConfig {
             election_max_ms: 250,
             snapshot_entries: 5000,
             keep_entries: 1000,
+            direct_members: LARGE_MEMBERS,
         }
     }
 }

@@ -13,6 +13,7 @@ use tokio::sync::watch;
 
 use super::Raft;
 use super::environment::{Environment, Group, LogId};
+use super::feed::STALE_AFTER;
 use super::heartbeats::Voters;
 use super::machine::OpenRaft;
 use super::wire::Request;
@@ -35,10 +36,10 @@ pub struct GroupView {
     /// True while a change of the members is not committed. Until then, a majority of the old voters may be needed as
     /// well.
     pub changing: bool,
-    /// Learners.
+    /// Members that do not vote, whether they get the log from the leader or from another member.
     pub learners: BTreeSet<NodeId>,
-    /// Milliseconds since each other node last answered this one. None for a node that never did. Only the leader has
-    /// this.
+    /// Milliseconds since each other node last answered this one, or was heard by the member that passes it the log.
+    /// None for a node that never did. Only the leader has this.
     pub silent_ms: BTreeMap<NodeId, Option<u64>>,
     /// Last log index at which each other node matches the leader. Only the leader has this.
     pub matched: BTreeMap<NodeId, u64>,
@@ -115,10 +116,14 @@ impl<E: Environment> Raft<E> {
             // The learners of a large group get fewer heartbeats.
             let silence_max =
                 silence_max + self.voters.pause_for(self.node.0).unwrap_or_default() * 2;
-            return self
-                .detector
-                .heard_within(silence_max, E::now())
-                .then_some(leader);
+            let is_heard = self.detector.heard_within(silence_max, E::now());
+            // News from the feed has passed several members.
+            let votes = metrics
+                .membership_config
+                .voter_ids()
+                .any(|id| id == self.node.0);
+            let has_news = !votes && self.has_news_within(silence_max + STALE_AFTER);
+            return (is_heard || has_news).then_some(leader);
         }
         let is_new = !self
             .detector
@@ -192,6 +197,85 @@ impl<E: Environment> Raft<E> {
 
     /// Returns the group as this node knows it now.
     pub fn view(&self) -> GroupView {
+        let mut view = self.view_of_group();
+        if let Some(members) = self.members_of_feed() {
+            self.add_fed_members(&mut view, &members);
+        }
+        view
+    }
+
+    /// Adds the members that are outside of the Raft group. A leader also adds what the feed has reported in its term.
+    fn add_fed_members(&self, view: &mut GroupView, members: &BTreeSet<NodeId>) {
+        view.learners.extend(members.difference(&view.voters));
+        if self.named_leader() != Some(self.node) {
+            return;
+        }
+        for node in view.learners.iter().filter(|node| **node != self.node) {
+            view.silent_ms.entry(*node).or_default();
+        }
+        for (node, fed_ms, applied) in self.fed_members(view.term) {
+            // A voter counts only if it answers the leader itself.
+            if !view.learners.contains(&node) {
+                continue;
+            }
+            if let Some(silent_ms) = view.silent_ms.get_mut(&node)
+                && silent_ms.is_none_or(|direct_ms| fed_ms < direct_ms)
+            {
+                *silent_ms = Some(fed_ms);
+            }
+            let matched = view.matched.entry(node).or_default();
+            *matched = applied.max(*matched);
+        }
+    }
+
+    /// Returns the members that the feed has reported since this node leads in a term. Each has the milliseconds since
+    /// it was heard, and its last applied entry.
+    pub(crate) fn fed_members(&self, term: u64) -> Vec<(NodeId, u64, u64)> {
+        let Some(elected_at) = self.detector.leads_since(term) else {
+            return Vec::new();
+        };
+        let now = E::now();
+        let sightings = self.feed.sightings.lock();
+        let sightings = sightings
+            .since(elected_at)
+            .map(|(node, heard_at, applied)| {
+                let age = now.saturating_duration_since(heard_at);
+                (
+                    node,
+                    u64::try_from(age.as_millis()).unwrap_or(u64::MAX),
+                    applied,
+                )
+            });
+        sightings.collect()
+    }
+
+    /// Returns the number of learners to which the leader sends the log itself.
+    #[doc(hidden)]
+    pub fn direct_learners(&self) -> usize {
+        let group = self.raft.server_metrics();
+        let group = group.borrow_watched();
+        let membership = group.membership_config.membership();
+        membership.non_write_voter_ids().count()
+    }
+
+    /// Returns the voters. During a change of voters, these are both the old and the new ones.
+    pub(crate) fn voter_ids(&self) -> BTreeSet<NodeId> {
+        let group = self.raft.server_metrics();
+        let group = group.borrow_watched();
+        group.membership_config.voter_ids().map(NodeId).collect()
+    }
+
+    /// Returns the last leader that this node has heard of. That leader may be gone, or lack a majority.
+    pub(crate) fn named_leader(&self) -> Option<NodeId> {
+        let group = self.raft.server_metrics();
+        let group = group.borrow_watched();
+        let leads = group.state == ServerState::Leader;
+        let leader = group.current_leader.map(NodeId);
+        leader.filter(|leader| leads || *leader != self.node)
+    }
+
+    /// Returns the view of the Raft group alone, without what the feed adds.
+    pub(crate) fn view_of_group(&self) -> GroupView {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let membership = metrics.membership_config.membership();

@@ -31,6 +31,8 @@ const FIRST_READ_BYTES: usize = 1 << 10;
 pub(super) const KIND_APPEND: u8 = 1;
 /// First byte of a stream of requests and answers, one at a time.
 pub(super) const KIND_UNARY: u8 = 2;
+/// First byte of a stream of the feed, from feature level 5 on.
+pub(super) const KIND_FEED: u8 = 3;
 
 /// BLAKE3 hash of a whole snapshot.
 pub(super) type SnapshotHash = [u8; 32];
@@ -81,6 +83,15 @@ pub(super) enum Forwarded<T> {
     NotLeader(Option<u64>),
     /// The request failed at the leader. The command may have been written.
     Failed(String),
+}
+
+/// Fails when a step takes longer than its time limit.
+pub(super) async fn in_time<E: Environment, T: Send>(
+    limit: Duration,
+    step: impl Future<Output = io::Result<T>> + Send,
+) -> io::Result<T> {
+    let result = E::timeout(limit, step).await;
+    result.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, "the peer is too slow"))?
 }
 
 /// Appends a frame to a buffer.

@@ -268,6 +268,7 @@ const SETTINGS: &[(&str, Kind, &str)] = &[
     ("raft.election_max_ms", Kind::Number, "250"),
     ("raft.snapshot_entries", Kind::Number, "5000"),
     ("raft.keep_entries", Kind::Number, "1000"),
+    ("raft.direct_members", Kind::Number, "64"),
     ("cluster.voters", Kind::Number, "3"),
     ("cluster.copies", Kind::Number, "2"),
     // More transfers at the same time would only slow each other down.

@@ -114,6 +114,11 @@ pub fn raft_append(bytes: &[u8]) -> Result<Vec<u8>, String> {
     blixard_consensus::reread_append(bytes, 16 << 10).map_err(|error| error.to_string())
 }
 
+/// Decodes a message between two members of which one passes the log on to the other.
+pub fn raft_feed(bytes: &[u8]) -> Result<Vec<u8>, String> {
+    blixard_consensus::reread_feed(bytes).map_err(|error| error.to_string())
+}
+
 /// Decodes the requests of a hypervisor to the server of its disk. A malicious guest may control the hypervisor.
 pub fn disk_client(bytes: &[u8]) -> Result<Vec<u8>, String> {
     /// Size of the buffer between client and server, similar to that of a socket.

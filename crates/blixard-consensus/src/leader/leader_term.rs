@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use blixard_core::{HEALTHY_WITHIN_MS, MembershipStep, NodeId, STEADY_AFTER_MS};
 
+use super::direct::DirectLearners;
 use super::vm_plan::VmPlanner;
 use crate::GroupView;
 use crate::environment::LARGE_MEMBERS;
@@ -26,6 +27,7 @@ pub(super) struct LeaderTerm {
     /// Change of the group that the last round has planned, and the time of the first round that has planned it.
     planned_step: Option<(MembershipStep, Instant)>,
     pub(super) planner: VmPlanner,
+    pub(super) direct: DirectLearners,
 }
 
 impl LeaderTerm {
@@ -38,6 +40,7 @@ impl LeaderTerm {
             added_learners: None,
             planned_step: None,
             planner: VmPlanner::default(),
+            direct: DirectLearners::default(),
         }
     }
 
@@ -75,10 +78,9 @@ impl LeaderTerm {
         }
     }
 
-    /// Returns true if learners may be added now, and records the time. Each addition sends the list of all members to
-    /// every member. So a large group pauses between additions, and then adds many learners at once.
-    pub(super) fn may_add_learners(&mut self, view: &GroupView, now: Instant) -> bool {
-        let count = view.learners.len();
+    /// Returns true if a group with `count` learners may get more now, and records the time. Each addition sends the
+    /// list of all members to every member. So a large group pauses between additions, and then adds many at once.
+    pub(super) fn may_add_learners(&mut self, count: usize, now: Instant) -> bool {
         let pause = ADD_PAUSE_PER_LEARNER * count as u32;
         let is_early = self.added_learners.is_some_and(|last| now < last + pause);
         if count > LARGE_MEMBERS && is_early {
@@ -151,15 +153,12 @@ mod tests {
     #[test]
     fn only_a_large_group_pauses_between_additions_of_learners() {
         let begin = Instant::now();
-        let (mut view, _) = view([None, None]);
         let mut leader_term = LeaderTerm::new(2, begin);
-        let mut may_add = |view: &GroupView, ms| {
-            leader_term.may_add_learners(view, begin + Duration::from_millis(ms))
-        };
-        assert!(may_add(&view, 0) && may_add(&view, 1));
-        view.learners = (4..104).map(NodeId).collect();
+        let mut may_add =
+            |count, ms| leader_term.may_add_learners(count, begin + Duration::from_millis(ms));
+        assert!(may_add(0, 0) && may_add(0, 1));
         assert_eq!(
-            [1000, 1001, 1002].map(|ms| may_add(&view, ms)),
+            [1000, 1001, 1002].map(|ms| may_add(100, ms)),
             [false, true, false]
         );
     }

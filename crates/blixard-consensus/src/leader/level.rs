@@ -1,5 +1,6 @@
 //! Raises the feature level when all members can read the next one.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use blixard_core::{Change, EndpointId, FeatureLevel, HEALTHY_WITHIN_MS};
@@ -43,11 +44,11 @@ async fn confirmed_level<E: Environment>(raft: &Raft<E>) -> Option<FeatureLevel>
     }
     let deadline = E::now() + ANSWER_TIMEOUT;
     // The Raft group also has removed nodes that still receive the log.
-    let peers = raft
-        .members()
-        .into_iter()
-        .filter(|peer| *peer != raft.link.id());
-    let answers = join_all(peers.map(|peer| can_read(raft, peer, level, deadline))).await;
+    let mut peers = BTreeSet::from_iter(raft.members());
+    raft.read(|state| peers.extend(state.nodes.values().map(|node| node.endpoint)));
+    peers.remove(&raft.link.id());
+    let questions = peers.into_iter();
+    let answers = join_all(questions.map(|peer| can_read(raft, peer, level, deadline))).await;
     if answers.contains(&false) {
         return None;
     }

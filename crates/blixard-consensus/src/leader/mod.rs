@@ -3,6 +3,8 @@
 //! [`blixard_core`] takes all decisions. While its node leads, this module requests them and writes them to the log. It
 //! runs after changes of the state and at a regular interval, because a node that stops answering does not change the
 //! state. It stops when its task is dropped. A decision that could not be written is taken again in the next round.
+mod direct;
+mod group;
 mod handover;
 mod leader_term;
 mod level;
@@ -194,7 +196,8 @@ fn raft_view(view: &GroupView, leader_term: &LeaderTerm, now: Instant) -> RaftVi
     let caught_up = view
         .matched
         .iter()
-        .filter(|(_, index)| **index + CAUGHT_UP_ENTRIES >= view.last_log);
+        .filter(|(_, index)| **index + CAUGHT_UP_ENTRIES >= view.last_log)
+        .filter(|(node, _)| leader_term.direct.may_vote(**node));
     RaftView {
         leader: view.node,
         voters: view.voters.clone(),
@@ -327,82 +330,7 @@ async fn run_round<E: Environment>(
         // The term ended while the decisions were written. Another leader may have changed the voters since.
         return Ok(());
     }
-    if matches!(step, Some(MembershipStep::AddLearners(_)))
-        && !leader_term.may_add_learners(view, now)
-    {
-        return Ok(());
-    }
-    if let Some(step) = step {
-        if raft_view(view, leader_term, now).is_confirmed(&step, planned_ago_ms) {
-            change_membership(raft, view, step).await?;
-        }
-    } else if raft.is_joint() {
-        // Until the change is complete, every write needs a majority of the old voters and one of the new voters.
-        tracing::info!("completing a change of voters that the previous leader started");
-        raft.set_voters(view.voters.clone()).await?;
-    }
-    Ok(())
-}
-
-/// Describes a step for the log.
-fn describe(step: &MembershipStep) -> String {
-    match step {
-        MembershipStep::AddLearners(nodes) => nodes
-            .iter()
-            .map(|node| format!("node {node} becomes a learner"))
-            .collect::<Vec<_>>()
-            .join(", "),
-        MembershipStep::Promote(node) => format!("node {node} becomes a voter"),
-        MembershipStep::Demote(node) => format!("node {node} no longer votes"),
-        MembershipStep::Replace { voter, learner } => {
-            format!("node {learner} votes in place of node {voter}")
-        }
-        MembershipStep::Remove(node) => format!("node {node} leaves"),
-        MembershipStep::StepDown { successor } => {
-            format!("node {successor} takes over the leadership")
-        }
-    }
-}
-
-async fn change_membership<E: Environment>(
-    raft: &Raft<E>,
-    view: &GroupView,
-    step: MembershipStep,
-) -> anyhow::Result<()> {
-    tracing::info!("changing the Raft group: {}", describe(&step));
-    let mut voters = view.voters.clone();
-    match step {
-        MembershipStep::AddLearners(nodes) => {
-            // A missing node was removed after the plan was made.
-            let learners = raft.read(|state| {
-                let nodes = nodes.into_iter();
-                nodes
-                    .filter_map(|node| Some((node, state.nodes.get(&node)?.endpoint)))
-                    .collect()
-            });
-            raft.add_learners(learners).await
-        }
-        MembershipStep::Promote(node) => {
-            voters.insert(node);
-            raft.set_voters(voters).await
-        }
-        MembershipStep::Demote(node) => {
-            voters.remove(&node);
-            raft.set_voters(voters).await
-        }
-        MembershipStep::Replace { voter, learner } => {
-            voters.remove(&voter);
-            voters.insert(learner);
-            raft.set_voters(voters).await
-        }
-        MembershipStep::Remove(node) => {
-            if voters.remove(&node) {
-                raft.set_voters(voters).await?;
-            }
-            raft.remove_learner(node).await
-        }
-        MembershipStep::StepDown { successor } => raft.transfer_leadership(successor).await,
-    }
+    group::adapt(raft, view, leader_term, step, planned_ago_ms, now).await
 }
 
 #[cfg(test)]

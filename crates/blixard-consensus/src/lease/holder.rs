@@ -8,14 +8,16 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use parking_lot::Mutex;
 
-use crate::wire::Request;
-use crate::{Environment, Raft};
+use crate::wire::{Forwarded, Request};
+use crate::{Environment, Raft, network};
 
 /// Time from one request to the next, and the time after a refusal.
 const RENEW_EVERY_MS: u64 = 500;
 const RETRY_WAIT_MS: u64 = 100;
 /// Shortest time limit of a request. On a full link, an answer takes longer than the time between two requests.
 const ANSWER_TIMEOUT_MIN: Duration = Duration::from_secs(3);
+/// Time after which the leader may have been replaced if it has not answered, on a LAN.
+const LATE_AFTER: Duration = Duration::from_millis(300);
 /// Time for which a node renews its lease after its last protection has ended. Guards learn of that end later.
 const LINGER_MS: u64 = 30_000;
 /// Shortest time between two reads of the state.
@@ -41,7 +43,37 @@ pub async fn request<E: Environment>(raft: &Raft<E>, wanted: LeaseRequest) -> Op
     let request = Request::Lease(wanted);
     let limit = Duration::from_millis(raft.grants.usual_length_ms() / 3).max(ANSWER_TIMEOUT_MIN);
     let answer = raft.with_leader(&request, || raft.grants.answer(raft.link.id(), wanted));
-    E::timeout(limit, answer).await.ok()?.ok()?
+    let first_answer = async {
+        tokio::select! {
+            biased;
+            answer = answer => answer.ok()?,
+            length_ms = ask_other_voters(raft, &request) => Some(length_ms),
+        }
+    };
+    E::timeout(limit, first_answer).await.ok()?
+}
+
+/// Asks the other voters for the lease when the leader's answer is late. Returns only with a grant.
+///
+/// A member that the feed serves learns of a new leader from its source. Its lease must not depend on that source.
+async fn ask_other_voters<E: Environment>(raft: &Raft<E>, request: &Request<E>) -> u64 {
+    if raft.is_fed() {
+        E::sleep(E::answer_timeout(LATE_AFTER)).await;
+        let leader = raft.named_leader();
+        let others = raft.voter_ids().into_iter();
+        let others = others.filter(|voter| Some(*voter) != leader);
+        let deadline = E::now() + ANSWER_TIMEOUT_MIN;
+        let mut answers = FuturesUnordered::new();
+        for peer in others.filter_map(|voter| raft.endpoint_of(voter.0)) {
+            answers.push(network::ask(&*raft.link, peer, request, deadline));
+        }
+        while let Some(answer) = answers.next().await {
+            if let Ok(Forwarded::Done(Some(length_ms))) = answer {
+                return length_ms;
+            }
+        }
+    }
+    std::future::pending().await
 }
 
 /// Renews this node's lease while it needs one. Never returns.

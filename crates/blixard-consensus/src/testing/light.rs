@@ -1,11 +1,13 @@
 //! Light members, of which one process can have a thousand, for the benchmark `fleet`.
 //!
-//! The leader has the same work with them as with real learners: each has its own endpoint and connection, receives the
-//! whole log, answers heartbeats, asks for a read index, and reports the VMs that it gets. But it stores and applies
-//! nothing, drops snapshots, and cannot vote.
+//! The voters have the same work with them as with real members. Each has its own endpoint, joins as a direct learner,
+//! and reports the VMs that it gets. Those whose source is a voter pull the whole log, and pass on the sightings of the
+//! members below them. But no entry travels between two light members. They store and apply nothing, drop snapshots,
+//! and cannot vote.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -15,7 +17,7 @@ use blixard_core::{
 };
 use blixard_runtime::clock;
 use blixard_transport::{Protocol, Transport, handler};
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use openraft::EntryPayload;
 use openraft::raft::{AppendEntriesRequest, SnapshotResponse};
 use parking_lot::Mutex;
@@ -23,32 +25,47 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::mpsc;
 
 use crate::blocks::Received;
-use crate::wire::{Forwarded, KIND_APPEND, Request, decode, put_frame, read_bytes, read_frame};
+use crate::feed::messages::{Offer, Pull, Sighting};
+use crate::feed::{SIGHTINGS_EVERY, tree};
+use crate::wire::{
+    Forwarded, KIND_APPEND, KIND_FEED, Request, decode, put_frame, read_bytes, read_frame,
+};
 use crate::wire_forms::{AppendAnswer, AppendRefusal};
-use crate::{ANSWER_TIMEOUT, Batch, Group, Incoming, Outgoing, Real, network};
+use crate::{ANSWER_TIMEOUT, Batch, Environment, Group, Incoming, Link, Outgoing, Real, network};
 
-/// Interval at which a real member asks for a read index, to learn whether it has a leader.
-const CONTACT_EVERY: Duration = Duration::from_secs(10);
-/// Wait before a report is sent again.
+/// Wait before a report is sent again, or a source is asked again.
 const RETRY_WAIT: Duration = Duration::from_secs(1);
 
 /// The light members of one cluster.
 pub struct LightMembers {
     voters: BTreeMap<NodeId, EndpointId>,
+    /// The source of each light member.
+    sources: BTreeMap<NodeId, NodeId>,
     leader: AtomicU64,
     /// Index of the last entry that any of them has received. Only the first receiver decodes an entry.
     decoded: AtomicU64,
+    /// Members that the leader has sent entries. A real member learns its place in the tree from those.
+    reached: Mutex<BTreeSet<NodeId>>,
     /// Placements that each member has to report.
     placed: Mutex<BTreeMap<NodeId, mpsc::UnboundedSender<(VmId, u64)>>>,
 }
 
 impl LightMembers {
-    /// Prepares members for a cluster with these voters.
-    pub fn new(voters: BTreeMap<NodeId, EndpointId>) -> Arc<Self> {
+    /// Prepares members with these numbers for a cluster with these voters.
+    pub fn new(voters: BTreeMap<NodeId, EndpointId>, numbers: Range<u64>) -> Arc<Self> {
+        let voter_ids = BTreeSet::from_iter(voters.keys().copied());
+        let light = numbers.map(NodeId);
+        let all = voter_ids.iter().copied().chain(light.clone());
+        let source_of = |node| {
+            let members = all.clone().map(|member| (member, None));
+            tree::sources(node, members, &voter_ids, Real::FEED_FAN_OUT)[0]
+        };
         Arc::new(Self {
+            sources: light.map(|node| (node, source_of(node))).collect(),
             voters,
             leader: AtomicU64::new(0),
             decoded: AtomicU64::new(0),
+            reached: Mutex::default(),
             placed: Mutex::default(),
         })
     }
@@ -67,7 +84,7 @@ impl LightMembers {
             let members = members.clone();
             async move {
                 while let Ok((send, recv)) = connection.accept_bi().await {
-                    tokio::spawn(members.clone().serve(Box::new(send), Box::new(recv)));
+                    tokio::spawn(members.clone().serve(node, Box::new(send), Box::new(recv)));
                 }
             }
         });
@@ -76,23 +93,27 @@ impl LightMembers {
             (Protocol::Documents, documents),
         ]);
         tokio::spawn(self.clone().report(node, transport.clone(), placed));
+        if let Some(source) = self.voters.get(&self.sources[&node]) {
+            tokio::spawn(self.clone().follow(node, transport.clone(), *source));
+        }
     }
 
-    async fn serve(self: Arc<Self>, mut send: Outgoing, mut recv: Incoming) -> io::Result<()> {
+    async fn serve(
+        self: Arc<Self>,
+        node: NodeId,
+        mut send: Outgoing,
+        mut recv: Incoming,
+    ) -> io::Result<()> {
         let kind = recv.read_u8().await?;
         let mut buffer = BytesMut::new();
         while let Some(frame) = read_frame::<Real>(&mut recv, &mut buffer).await? {
             let mut out = BytesMut::new();
             if kind == KIND_APPEND {
                 let request = self.expand(&frame)?;
-                let last = request
-                    .entries
-                    .last()
-                    .map(|entry| entry.log_id)
-                    .or(request.prev_log_id);
                 let answer = self.append(&request);
-                let result = answer.into_result::<Real>(request.prev_log_id, last);
+                let result = answer.into_result::<Real>(request.prev_log_id, request.last_log_id());
                 put_frame(&mut out, &result.map_err(AppendRefusal::of))?;
+                self.reached.lock().insert(node);
             } else {
                 match decode::<Request<Real>>(&frame)? {
                     Request::Append(request) => {
@@ -111,6 +132,75 @@ impl LightMembers {
             send.write_all(&out).await?;
         }
         Ok(())
+    }
+
+    /// Pulls the log from a voter. The voter refuses that while the cluster is small.
+    async fn follow(self: Arc<Self>, node: NodeId, transport: Transport, source: EndpointId) {
+        let is_below = |member: &NodeId| {
+            let mut way =
+                std::iter::successors(self.sources.get(member), |up| self.sources.get(up));
+            way.any(|up| *up == node)
+        };
+        let below = Vec::from_iter(self.sources.keys().copied().filter(is_below));
+        loop {
+            tokio::time::sleep(RETRY_WAIT).await;
+            if self.reached.lock().contains(&node) {
+                // A lost stream is opened again.
+                let _ = self.pull(&transport, source, &below).await;
+            }
+        }
+    }
+
+    async fn pull(
+        &self,
+        transport: &Transport,
+        source: EndpointId,
+        below: &[NodeId],
+    ) -> io::Result<()> {
+        let (mut send, mut recv) = Link::open(transport, source, KIND_FEED).await?;
+        let mut buffer = BytesMut::new();
+        let mut next_frame = async || -> io::Result<Bytes> {
+            let frame = read_frame::<Real>(&mut recv, &mut buffer).await?;
+            Ok(frame.ok_or(io::ErrorKind::UnexpectedEof)?)
+        };
+        let mut applied = self.decoded.load(Ordering::Relaxed);
+        let mut sightings_due = Instant::now();
+        loop {
+            let mut sightings = Vec::new();
+            if Instant::now() >= sightings_due {
+                sightings_due = Instant::now() + SIGHTINGS_EVERY;
+                sightings = self.sightings(below, applied);
+            }
+            let pull = Pull {
+                next_index: applied + 1,
+                applied,
+                term: 0,
+                sightings,
+            };
+            let mut out = BytesMut::new();
+            put_frame(&mut out, &pull)?;
+            send.write_all(&out).await?;
+
+            let Ok(status) = decode::<Offer>(&next_frame().await?)? else {
+                return Ok(());
+            };
+            if status.has_entries {
+                let request = self.expand(&next_frame().await?)?;
+                self.append(&request);
+                applied = request.last_log_id().map_or(applied, |id| id.index);
+            }
+        }
+    }
+
+    fn sightings(&self, members: &[NodeId], applied: u64) -> Vec<Sighting> {
+        let reached = self.reached.lock();
+        let members = members.iter().filter(|node| reached.contains(node));
+        let sighting = |node: &NodeId| Sighting {
+            node: *node,
+            age_ms: 0,
+            applied,
+        };
+        members.map(sighting).collect()
     }
 
     /// Decodes a request. If another member has received its entries before, only the last compressed block is
@@ -159,11 +249,8 @@ impl LightMembers {
         AppendAnswer::Success
     }
 
-    async fn ask<T: serde::de::DeserializeOwned + Send>(
-        &self,
-        transport: &Transport,
-        request: &Request<Real>,
-    ) -> bool {
+    /// Returns true if the leader has written a batch.
+    async fn propose(&self, transport: &Transport, request: &Request<Real>) -> bool {
         let Some(leader) = self
             .voters
             .get(&NodeId(self.leader.load(Ordering::Relaxed)))
@@ -173,7 +260,7 @@ impl LightMembers {
         let asking = network::ask(transport, *leader, request, Instant::now() + ANSWER_TIMEOUT);
         matches!(
             tokio::time::timeout(ANSWER_TIMEOUT, asking).await,
-            Ok(Ok(Forwarded::<T>::Done(_)))
+            Ok(Ok(Forwarded::<(u64, Vec<Outcome>)>::Done(_)))
         )
     }
 
@@ -184,14 +271,9 @@ impl LightMembers {
         transport: Transport,
         mut placed: mpsc::UnboundedReceiver<(VmId, u64)>,
     ) {
-        let mut contact = tokio::time::interval(CONTACT_EVERY);
         loop {
             let mut vms = Vec::new();
-            tokio::select! {
-                biased;
-                _ = contact.tick() => drop(self.ask::<u64>(&transport, &Request::ReadIndex).await),
-                _ = placed.recv_many(&mut vms, 64) => {}
-            }
+            placed.recv_many(&mut vms, 64).await;
             let reports = vms.iter().flat_map(|&(id, epoch)| {
                 let observed = Observed {
                     epoch,
@@ -219,7 +301,7 @@ impl LightMembers {
                 stops_at_rejection: false,
             };
             let request = Request::ProposeBatch(batch.encode());
-            while !vms.is_empty() && !self.ask::<(u64, Vec<Outcome>)>(&transport, &request).await {
+            while !self.propose(&transport, &request).await {
                 tokio::time::sleep(RETRY_WAIT).await;
             }
         }

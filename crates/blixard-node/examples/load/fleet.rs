@@ -54,6 +54,7 @@ pub(crate) async fn run_members(
             .map(NodeId)
             .zip(voters.iter().map(|voter| voter.endpoint))
             .collect(),
+        from..from + count,
     );
 
     // A member that refused the protocol would be asked again and again.

@@ -30,6 +30,7 @@ pub(super) fn text(sources: &Sources, readings: Option<&Readings>) -> String {
     let mut now = Registry::with_prefix(PREFIX);
     let view = sources.raft.view();
     group(&mut now, &view);
+    feed(&mut now, sources);
     let nodes = sources.raft.read(|state| {
         cluster_contents(
             &mut now,
@@ -69,6 +70,27 @@ fn gauge(registry: &mut Registry, name: &str, help: &str, value: u64) {
         name,
         help,
         ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX)),
+    );
+}
+
+/// Adds the ways on which the log reaches the members that do not vote.
+fn feed(now: &mut Registry, sources: &Sources) {
+    gauge(
+        now,
+        "raft_direct_learners",
+        "Number of learners to which the leader sends the log itself",
+        sources.raft.direct_learners() as u64,
+    );
+    let source = Family::<Labels<1>, Gauge>::default();
+    if let Some(node) = sources.raft.log_source() {
+        source
+            .get_or_create(&[("node", node.to_string().into())])
+            .set(1);
+    }
+    now.register(
+        "raft_log_source",
+        "Member that passes the log on to this node, in a large cluster",
+        source,
     );
 }
 

@@ -150,7 +150,9 @@ impl ThisNode {
 /// enough: a follower that is cut off, or whose leader died, may name the old leader forever.
 pub(super) async fn keep_contact(raft: Raft, transport: Transport, contact: watch::Sender<bool>) {
     loop {
-        let reached = raft.barrier().await.is_ok();
+        // In a large cluster, a request of each member would keep the leader connected to all of them.
+        let is_kept = *contact.borrow() && raft.is_fed_in_time();
+        let reached = is_kept || raft.barrier().await.is_ok();
         if reached && !*contact.borrow() {
             // The contact makes the node ready, so the access list first gets the changes that the node has missed.
             copies::update_access(&raft, &transport, true);

@@ -12,6 +12,7 @@ mod consensus;
 mod discovery;
 mod disks;
 mod documents;
+mod feed;
 mod hostile;
 mod idle;
 mod images;
