@@ -9,7 +9,7 @@
 //! on one state.
 //!
 //! Every third seed runs the scenario of `failover/` instead, with protected VMs, their guards, replicas and
-//! migrations.
+//! migrations. With every second seed, a cluster of four hosts counts as large, and its members pass the log on.
 //!
 //! It does not run iroh, the blob store, hypervisors, the admission of joining nodes, the control API or the agent's
 //! own loop: those depend on sockets, threads and files. `node.rs` and `agent.rs` hold small stand-ins for admission
@@ -24,6 +24,7 @@ mod clients;
 mod disk;
 mod executor;
 mod failover;
+mod feed;
 mod fleet;
 mod guards;
 mod member;
@@ -80,7 +81,12 @@ async fn simulate(seed: u64, seconds: u64, planted: Option<Planted>) -> Report {
     );
     world.with_host(1, |host| host.guests.hold(node::image().id));
     node::start(&world, 1, StartMode::Create);
-    let first = *world.rng.pick(&[3, 3, 4, 5]).expect("the list has members");
+    let sizes = if world.has_feed {
+        [5, 6, 6, 6]
+    } else {
+        [3, 3, 4, 5]
+    };
+    let first = *world.rng.pick(&sizes).expect("the list has members");
     for number in 2..=first {
         node::start(&world, number, StartMode::Join);
     }
@@ -95,6 +101,7 @@ async fn simulate(seed: u64, seconds: u64, planted: Option<Planted>) -> Report {
     } else {
         run_clients(&world, members_min, seconds).await;
         recover(&world).await;
+        feed::check(&world).await;
     }
     for number in world.numbers() {
         if let Some(running) = world.with_host(number, |host| host.running.take()) {

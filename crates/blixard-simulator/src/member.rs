@@ -10,8 +10,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use blixard_consensus::{
-    Batch, Entry, Environment, Group, Link, LogId, LogStore, Logged, Machine, RaftConfig, Snapshot,
-    SnapshotMeta, StoredMembership, Stores, Vote, settings,
+    Batch, Entry, Environment, FeedBug, Group, Link, LogId, LogStore, Logged, Machine, RaftConfig,
+    Snapshot, SnapshotMeta, StoredMembership, Stores, Vote, settings,
 };
 use blixard_core::{Actor, Capacity, Change, Command, Node, NodeId, State, UnixMs};
 use blixard_runtime::metrics::Metrics;
@@ -89,7 +89,7 @@ pub(crate) async fn start(
         on_append: hooks.on_append.clone(),
         vote: Arc::default(),
     };
-    Raft::assemble(
+    let raft = Raft::assemble(
         node,
         settings,
         link,
@@ -98,7 +98,9 @@ pub(crate) async fn start(
         log,
         metrics,
     )
-    .await
+    .await?;
+    raft.start_feed(config.direct_members);
+    Ok(raft)
 }
 
 /// The log, with an optional bug.
@@ -346,6 +348,13 @@ pub(crate) struct Simulated;
 impl Environment for Simulated {
     type Runtime = Runtime;
     type StateMachine = Applier;
+
+    /// With one receiver for each source, six hosts have a tree of several levels.
+    const FEED_FAN_OUT: usize = 1;
+
+    fn has_feed_bug(bug: FeedBug) -> bool {
+        current().is_some_and(|process| process.hardware.feed_bug == Some(bug))
+    }
 
     fn now() -> Instant {
         // The product only compares and subtracts instants, so any start will do.

@@ -3,6 +3,7 @@
 //! Three parts are stand-ins for the product's code: the admission of joining nodes (the same rules in a few lines),
 //! learning the members from other nodes, and the agent's loop around the product's `reconcile`.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +26,8 @@ use super::world::{Running, SimLink, World, id};
 pub(crate) const USER: EndpointId = EndpointId([0xAD; 32]);
 /// First network address of the clients, above the numbers of all hosts. Their connections are never cut.
 pub(crate) const OUTSIDE: u64 = 1000;
+/// Size of the largest cluster without a feed, in a run that has one.
+pub(crate) const DIRECT_MEMBERS: usize = 3;
 const TOKEN: (TokenId, SecretHash) = (TokenId([1; 8]), SecretHash([1; 32]));
 /// Interval at which a node that knows no leader asks another node for the members.
 const HELLO_EVERY: Duration = Duration::from_millis(1500);
@@ -102,13 +105,17 @@ fn record(number: u64, key: EndpointId) -> Node {
     }
 }
 
-/// Differs from the product's defaults only in the number of kept entries, so that snapshots matter in a short run.
-fn raft_config() -> RaftConfig {
-    RaftConfig {
+/// Differs from the product's defaults only in its sizes, so that snapshots and the feed matter in a short run.
+fn raft_config(world: &World) -> RaftConfig {
+    let mut config = RaftConfig {
         snapshot_entries: 120,
         keep_entries: 20,
         ..RaftConfig::default()
+    };
+    if world.has_feed {
+        config.direct_members = DIRECT_MEMBERS;
     }
+    config
 }
 
 /// Starts the process of a host.
@@ -198,7 +205,15 @@ async fn run(
         observer,
         on_append,
     };
-    let raft = match member::start(id(number), raft_config(), Arc::new(link), files, hooks).await {
+    let raft = match member::start(
+        id(number),
+        raft_config(&world),
+        Arc::new(link),
+        files,
+        hooks,
+    )
+    .await
+    {
         Ok(raft) => raft,
         Err(error) => {
             world.with_oracle(|oracle| {
@@ -268,7 +283,11 @@ async fn create_cluster(world: &Arc<World>, raft: &Raft, number: u64, key: Endpo
         role: ClientRole::Admin,
     };
     let settings = Settings {
-        voters: if world.rng.percent(30) { 5 } else { 3 },
+        voters: if !world.has_feed && world.rng.percent(30) {
+            5
+        } else {
+            3
+        },
         copies: 2,
     };
     let by = Actor::Node(id(number));
@@ -399,8 +418,8 @@ async fn discover_members(world: Arc<World>, raft: Raft, number: u64) {
             continue;
         }
         let own = world.with_host(number, |host| host.key);
-        let peers: Vec<u64> = raft
-            .members()
+        let keys = BTreeSet::from_iter(raft.members().into_iter().chain(member_keys(&raft)));
+        let peers: Vec<u64> = keys
             .into_iter()
             .filter(|key| *key != own)
             .filter_map(|key| world.number_of(key))

@@ -1,6 +1,7 @@
-//! Planted bugs, with which the simulator shows that it finds them. Those of replicas and migrations sit in the
-//! product's steps. The others live in the simulator's wrappers around storage, network and requests.
+//! Planted bugs, with which the simulator shows that it finds them. Those of replicas, migrations and the feed sit
+//! in the product's code. The others live in the simulator's wrappers around storage, network and requests.
 
+use blixard_consensus::FeedBug;
 use blixard_core::steps::PlantedBug;
 
 /// A bug that the simulator can plant.
@@ -34,6 +35,12 @@ pub enum Planted {
     NoCopiesCheck,
     /// A node that needs disk space removes a copy without asking the cluster.
     RemovesUnasked,
+    /// A member passes on entries that are not committed.
+    FeedsUncommitted,
+    /// A member keeps a receiver that needs entries which it has purged.
+    FeedIgnoresGap,
+    /// A member finds no other source when its own dies.
+    FeedKeepsSource,
     /// No timer kills a guest whose guard is stopped.
     NoTimer,
     /// A lease counts from its answer, and not from its request.
@@ -62,7 +69,7 @@ pub enum Planted {
 
 impl Planted {
     /// All bugs.
-    pub const ALL: [Self; 26] = [
+    pub const ALL: [Self; 29] = [
         Self::NoFsync,
         Self::ForgottenVote,
         Self::StaleRead,
@@ -77,6 +84,9 @@ impl Planted {
         Self::CommittedAhead,
         Self::NoCopiesCheck,
         Self::RemovesUnasked,
+        Self::FeedsUncommitted,
+        Self::FeedIgnoresGap,
+        Self::FeedKeepsSource,
         Self::NoTimer,
         Self::LeaseFromAnswer,
         Self::NoWaitInNewTerm,
@@ -107,6 +117,16 @@ impl Planted {
         }
     }
 
+    /// Returns the form of a bug that sits in the product's feed.
+    pub(crate) fn in_feed(self) -> Option<FeedBug> {
+        match self {
+            Self::FeedsUncommitted => Some(FeedBug::PassesUncommitted),
+            Self::FeedIgnoresGap => Some(FeedBug::IgnoresGap),
+            Self::FeedKeepsSource => Some(FeedBug::KeepsSource),
+            _ => None,
+        }
+    }
+
     /// Returns the bug's name on the command line.
     pub fn name(self) -> &'static str {
         match self {
@@ -124,6 +144,9 @@ impl Planted {
             Self::CommittedAhead => "committed-ahead",
             Self::NoCopiesCheck => "no-copies-check",
             Self::RemovesUnasked => "removes-unasked",
+            Self::FeedsUncommitted => "feeds-uncommitted",
+            Self::FeedIgnoresGap => "feed-ignores-gap",
+            Self::FeedKeepsSource => "feed-keeps-source",
             Self::NoTimer => "no-timer",
             Self::LeaseFromAnswer => "lease-from-answer",
             Self::NoWaitInNewTerm => "no-wait-in-new-term",

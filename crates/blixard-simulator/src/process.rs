@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use blixard_consensus::FeedBug;
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -33,6 +34,8 @@ pub(crate) struct Hardware {
     /// Lead of its wall clock, in milliseconds.
     pub(crate) ahead_ms: u64,
     pub(crate) disk: Disk,
+    /// The bug that the feed of its node has.
+    pub(crate) feed_bug: Option<FeedBug>,
 }
 
 impl Hardware {

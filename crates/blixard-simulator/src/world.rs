@@ -88,6 +88,8 @@ pub(crate) struct FailoverHooks {
 
 pub(crate) struct World {
     pub(crate) planted: Option<Planted>,
+    /// True if a cluster of these hosts counts as large, so that members pass the log on.
+    pub(crate) has_feed: bool,
     pub(crate) rng: SeededRng,
     pub(crate) network: Arc<Network>,
     hosts: Mutex<BTreeMap<u64, Host>>,
@@ -134,6 +136,7 @@ impl World {
                 rate_ppm,
                 ahead_ms,
                 disk,
+                feed_bug: planted.and_then(Planted::in_feed),
             });
             let guests = Guests::default();
             (
@@ -151,6 +154,7 @@ impl World {
         let hosts = (1..=hosts).map(host).collect();
         Arc::new(Self {
             planted,
+            has_feed: planted.map_or(seed.is_multiple_of(2), |bug| bug.in_feed().is_some()),
             rng,
             network,
             hosts: Mutex::new(hosts),
