@@ -1,8 +1,10 @@
-//! Parts of a process that all of Blixard's async crates need: the clock, blocking work, retry delays, metrics, traces,
-//! and errors about damaged files.
+//! Parts of a process that all of Blixard's async crates need: the clock, blocking work, retry delays, the window of bulk
+//! data, metrics, traces, and errors about damaged files.
 
 pub mod backoff;
 pub mod clock;
+#[doc(hidden)]
+pub mod congestion;
 pub mod damage;
 pub mod flush;
 pub mod kept;

@@ -4,28 +4,23 @@
 //! every buffer on the way. On short paths the CPU is the limit, and CUBIC needs less of it.
 //!
 //! Except for Raft and forwarded packets, three corrections apply to BBR: it does not learn of rare losses (`loss_allowance.rs`), its window
-//! shrinks when packets queue up on the path (`queue_limit.rs`), and it lowers its estimate only on a full path.
+//! shrinks when packets queue up on the path ([`QueueLimit`]), and it lowers its estimate only on a full path.
 //! A quiet path gets a new BBR, which finds the capacity as fast as on a new connection.
 //! The limit of the queue also applies to CUBIC, because a short path can be slow too.
 
-mod base;
-mod drains;
 mod loss_allowance;
-mod queue_limit;
 
 use std::any::Any;
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_runtime::clock;
+use blixard_runtime::congestion::{Drains, FIRST_WINDOW_BYTES, QueueLimit};
 use noq_proto::RttEstimator;
 use noq_proto::congestion::{
     Bbr3Config, Controller, ControllerFactory, ControllerMetrics, CubicConfig,
 };
 
-use drains::Drains;
 use loss_allowance::LossAllowance;
-use queue_limit::{FIRST_WINDOW_BYTES, QueueLimit};
 
 /// A path counts as short when its shortest round trip is below this time.
 const NEAR: Duration = Duration::from_millis(2);
@@ -37,9 +32,6 @@ const RATE_MIN: u64 = 125_000;
 /// Time without a busy round after which BBR begins anew. It would take the rate of small messages for the capacity,
 /// and look for more only seconds later.
 const QUIET: Duration = Duration::from_secs(1);
-
-/// All endpoints of a process have the same uplink.
-static DRAINS: LazyLock<Arc<Drains>> = LazyLock::new(|| Arc::new(Drains::new(Instant::now())));
 
 /// What a connection carries. It creates the controller of each path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,13 +49,12 @@ impl ControllerFactory for Content {
         let mut config = Bbr3Config::default();
         let mut bulk = None;
         if *self != Self::Urgent {
-            DRAINS.align(Instant::now(), clock::now().0);
             config.initial_window(FIRST_WINDOW_BYTES);
-            bulk = Some(Bulk::new(now, DRAINS.clone()));
+            bulk = Some(Bulk::new(now, Drains::of_process()));
         }
         if *self == Self::Bulk {
             // Both ends of the connection request a drain, so the sender finds both uplinks empty.
-            DRAINS.ask(now);
+            Drains::of_process().ask(now);
         }
 
         let controller = Arc::new(config).build(now, mtu);

@@ -4,7 +4,10 @@
 //! and hosts drain together. Wrong clocks only make the queues longer.
 
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
+
+use crate::clock;
 
 /// Time between two possible drains.
 const SLOT_MS: u64 = 2000;
@@ -13,7 +16,7 @@ const REGULAR_SLOTS: u64 = 4;
 
 /// The drains of one host. Its paths share an uplink, so a drain of a single path would only leave room for the others.
 #[derive(Debug)]
-pub(super) struct Drains {
+pub struct Drains {
     origin: Instant,
     /// Reading of the wall clock at the origin.
     origin_unix_ms: AtomicU64,
@@ -23,7 +26,16 @@ pub(super) struct Drains {
 }
 
 impl Drains {
-    pub(super) fn new(origin: Instant) -> Self {
+    /// Returns the drains of this process, aligned with the wall clock. All its senders have the same uplink.
+    pub fn of_process() -> Arc<Self> {
+        static DRAINS: LazyLock<Arc<Drains>> =
+            LazyLock::new(|| Arc::new(Drains::new(Instant::now())));
+        DRAINS.align(Instant::now(), clock::now().0);
+        DRAINS.clone()
+    }
+
+    /// Creates drains whose slots count from `origin`.
+    pub fn new(origin: Instant) -> Self {
         Self {
             origin,
             origin_unix_ms: AtomicU64::new(0),
@@ -40,13 +52,13 @@ impl Drains {
     }
 
     /// Aligns the slots with a reading of the wall clock.
-    pub(super) fn align(&self, now: Instant, unix_ms: u64) {
+    pub fn align(&self, now: Instant, unix_ms: u64) {
         let at_origin = unix_ms.saturating_sub(self.ms_since_origin(now));
         self.origin_unix_ms.store(at_origin, Ordering::Relaxed);
     }
 
     /// Requests a drain at the beginning of the next slot.
-    pub(super) fn ask(&self, now: Instant) {
+    pub fn ask(&self, now: Instant) {
         let slot = self.unix_ms(now) / SLOT_MS + 1;
         self.asked_slots[slot as usize % 2].store(slot, Ordering::Relaxed);
     }

@@ -38,11 +38,11 @@ const WINDOW_BYTES_MIN: u64 = 6000;
 /// First window, about 32 packets in place of 10. It saves almost two round trips of each transfer.
 /// A link of 10 Mbit/s sends them in 40 ms. A sender that has no more than this to send
 /// in a round causes no queue.
-pub(super) const FIRST_WINDOW_BYTES: u64 = 48_000;
+pub const FIRST_WINDOW_BYTES: u64 = 48_000;
 
 /// Limit of one path.
 #[derive(Debug, Clone)]
-pub(super) struct QueueLimit {
+pub struct QueueLimit {
     base: Base,
     round: Round,
     limit_bytes: u64,
@@ -92,7 +92,8 @@ impl Round {
 }
 
 impl QueueLimit {
-    pub(super) fn new(now: Instant, drains: Arc<Drains>) -> Self {
+    /// Creates the limit of a path that has sent nothing yet.
+    pub fn new(now: Instant, drains: Arc<Drains>) -> Self {
         Self {
             base: Base::new(),
             round: Round::new(now),
@@ -109,7 +110,7 @@ impl QueueLimit {
     }
 
     /// Returns the most bytes that may be in flight.
-    pub(super) fn window(&self) -> u64 {
+    pub fn window(&self) -> u64 {
         if self.is_draining {
             return DRAIN_BYTES_MIN.max(self.round_bytes / DRAIN_DIVISOR);
         }
@@ -117,7 +118,7 @@ impl QueueLimit {
     }
 
     /// Returns the most bytes that may be sent in a second. The end of a drain must not send a window at once.
-    pub(super) fn rate(&self) -> u64 {
+    pub fn rate(&self) -> u64 {
         match self.base.get() {
             Duration::MAX => u64::MAX,
             base => (self.window() as f64 / base.as_secs_f64()) as u64,
@@ -125,22 +126,17 @@ impl QueueLimit {
     }
 
     /// Returns the last time at which the path has carried more than a few packets.
-    pub(super) fn busy_at(&self) -> Instant {
+    pub fn busy_at(&self) -> Instant {
         self.busy_at
     }
 
     /// Returns true if packets are sent at least as fast as the path delivers them.
-    pub(super) fn fills_path(&self) -> bool {
+    pub fn fills_path(&self) -> bool {
         self.has_queue && !self.is_draining
     }
 
-    pub(super) fn acknowledged(
-        &mut self,
-        now: Instant,
-        sent: Instant,
-        bytes: u64,
-        is_app_limited: bool,
-    ) {
+    /// Records the acknowledgement of bytes. `is_app_limited` is true if the sender has nothing more to send.
+    pub fn acknowledged(&mut self, now: Instant, sent: Instant, bytes: u64, is_app_limited: bool) {
         let round_trip = now.saturating_duration_since(sent);
         let round_trip = round_trip.max(Duration::from_micros(1));
         self.base.record(now, round_trip);
