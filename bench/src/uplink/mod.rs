@@ -56,9 +56,12 @@ enum Traffic {
 }
 
 impl Traffic {
-    /// Returns true for traffic between nodes, which slows down when it sees a queue.
+    /// Returns true for traffic that slows down when it sees a queue.
     fn yields(self) -> bool {
-        matches!(self, Self::Image | Self::Replica | Self::Move)
+        matches!(
+            self,
+            Self::Image | Self::Replica | Self::Move | Self::Backup
+        )
     }
 
     /// Returns the single kinds of which this consists.
@@ -111,7 +114,7 @@ fn measure(request: &Request, traffic: Traffic, round_trip_ms: u64) -> Result<Me
     let quiet = write(&site, QUIET_TIME)?;
 
     let term = site.term()?;
-    let bytes_before = site.delivered_bytes()?;
+    let bytes_before = site.delivered_bytes(traffic)?;
     let begun = Instant::now();
     for part in traffic.parts() {
         site.begin(part)?;
@@ -127,7 +130,7 @@ fn measure(request: &Request, traffic: Traffic, round_trip_ms: u64) -> Result<Me
         is_done.store(true, Ordering::Relaxed);
         (busy, watching.join().expect("the thread does not panic"))
     });
-    let bits = (site.delivered_bytes()? - bytes_before) as f64 * 8.0;
+    let bits = (site.delivered_bytes(traffic)? - bytes_before) as f64 * 8.0;
 
     Ok(Measured {
         quiet,
@@ -164,9 +167,11 @@ fn summarise(case: &str, traffic: Traffic, runs: &[Measured], results: &mut Resu
     let failures = samples("failed writes", "", |run| run.busy.failures);
     let elections = samples("elections", "", |run| run.elections);
     let paused = samples("paused guests", "s", |run| run.paused.as_secs_f64());
-    let rate = samples("received by the other hosts", "Mbit/s", |run| {
-        run.delivered_mbit
-    });
+    let received = match traffic {
+        Traffic::Backup => "received by the S3 server",
+        _ => "received by the other hosts",
+    };
+    let rate = samples(received, "Mbit/s", |run| run.delivered_mbit);
 
     for never in [("elections", &elections), ("paused guests", &paused)] {
         let goal = Goal::at_most(&named(never.0), never.1.max(), 0.0);

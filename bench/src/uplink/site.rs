@@ -182,8 +182,12 @@ impl Site {
         self.lab.on(self.leader, act)?
     }
 
-    /// Returns the bytes that have reached the other hosts. The counter of a sender includes what its modem drops.
-    pub(super) fn delivered_bytes(&self) -> Result<u64> {
+    /// Returns the bytes that have reached the other hosts, or for a backup its server. The counter of a sender includes
+    /// what its modem drops.
+    pub(super) fn delivered_bytes(&self, traffic: Traffic) -> Result<u64> {
+        if traffic == Traffic::Backup {
+            return self.lab.received_bytes(self.outside);
+        }
         let all = self.followers.iter().chain([&self.outside]);
         all.map(|host| self.lab.received_bytes(*host)).sum()
     }

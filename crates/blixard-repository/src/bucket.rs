@@ -1,6 +1,10 @@
 //! Objects in an S3 bucket. The credentials always come from the target, never from the host or its cloud.
 
+mod budget;
+mod connector;
+mod flow;
 mod http;
+mod socket;
 
 use std::error::Error;
 use std::io;

@@ -3,6 +3,8 @@
 use std::io;
 use std::sync::Arc;
 
+use parking_lot::Mutex;
+
 use crate::Progress;
 
 /// Most bytes that are requested from the rate limiter at once. The work can be interrupted between two such requests.
@@ -26,6 +28,8 @@ type RateLimit = dyn Fn(Direction, u64) + Send + Sync;
 pub struct Pacing {
     progress: Progress,
     rate_limit: Option<Arc<RateLimit>>,
+    /// Held by the object that waits for the rate limit. If all objects waited together, they would all leave at once.
+    turn: Arc<Mutex<()>>,
 }
 
 impl Pacing {
@@ -34,6 +38,7 @@ impl Pacing {
         Self {
             progress: progress.clone(),
             rate_limit: None,
+            turn: Arc::default(),
         }
     }
 
@@ -53,6 +58,7 @@ impl Pacing {
         let Some(wait) = &self.rate_limit else {
             return Ok(());
         };
+        let _turn = self.turn.lock();
         while bytes > STEP_BYTES {
             wait(direction, STEP_BYTES);
             bytes -= STEP_BYTES;

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod buckets;
-mod server;
+pub(crate) mod server;
 
 use std::collections::BTreeSet;
 use std::fs;

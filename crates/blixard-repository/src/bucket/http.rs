@@ -6,19 +6,31 @@ use std::{fmt, io};
 
 use async_trait::async_trait;
 use futures::StreamExt;
+use http::header::{PROXY_AUTHORIZATION, USER_AGENT};
 use http::{HeaderValue, Method, StatusCode};
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, StreamBody};
+use hyper_util::client::legacy;
+use hyper_util::client::proxy::matcher::Matcher;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
 use md5::{Digest, Md5};
 use object_store::ClientOptions;
 use object_store::client::{
-    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpService,
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpRequestBody,
+    HttpResponse, HttpResponseBody, HttpService,
 };
 use reqwest::Url;
+use rustls::{ClientConfig, RootCertStore};
+use tokio::time::{Instant, timeout_at};
 
-/// Time limit for opening a connection.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time limit of a request. All workers together send their chunks within it at 30 KiB/s.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
+use super::budget::FLOOR_BYTES_PER_S;
+use super::connector::Connector;
+
+/// Shortest time limit of a request, with its answer.
+const REQUEST_TIMEOUT_MIN: Duration = Duration::from_secs(300);
+/// Time that a server gets for its answer to the slowest upload.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
+/// Uploads that may share the floor of a budget: the workers of the two backups that a node makes at once.
+const UPLOADS_MAX: u64 = 16;
 /// Bytes of a refusal that are read.
 const REFUSAL_BYTES_MAX: usize = 16 << 10;
 /// Codes with which servers ask for the bucket in the host name.
@@ -30,8 +42,12 @@ const VIRTUAL_HOST_CODES: [&str; 4] = [
 ];
 
 /// Client for `object_store`.
-#[derive(Debug, Clone)]
-pub(super) struct Client(reqwest::Client);
+#[derive(Clone)]
+pub(super) struct Client {
+    /// It follows no redirect, which would send the backup to an address that no admin has chosen.
+    pool: legacy::Client<Connector, HttpRequestBody>,
+    connector: Connector,
+}
 
 /// Answer of a server that is not a success.
 #[derive(Debug)]
@@ -46,30 +62,91 @@ pub(super) struct Refusal {
 impl Client {
     /// Creates the client. With `certificates` in PEM, it trusts only those.
     pub(super) fn new(endpoint: Option<&Url>, certificates: Option<&str>) -> io::Result<Self> {
-        // This fails only if rustls has a crypto provider already, which is fine.
-        let _ = rustls::crypto::ring::default_provider().install_default();
-
-        let mut builder = reqwest::Client::builder()
-            // A redirect would send the backup to an address that no admin has chosen.
-            .redirect(reqwest::redirect::Policy::none())
-            .connect_timeout(CONNECT_TIMEOUT)
-            .timeout(REQUEST_TIMEOUT)
-            .user_agent(concat!("blixard/", env!("CARGO_PKG_VERSION")));
         let host = endpoint.and_then(Url::host_str).unwrap_or_default();
-        if matches!(host, "localhost" | "127.0.0.1" | "[::1]") || host.ends_with(".localhost") {
-            builder = builder.no_proxy();
+        let is_local =
+            matches!(host, "localhost" | "127.0.0.1" | "[::1]") || host.ends_with(".localhost");
+        let proxies = if is_local {
+            Matcher::builder().build_lossy()
+        } else {
+            Matcher::from_env()
+        };
+        Self::with_proxies(endpoint, certificates, proxies)
+    }
+
+    fn with_proxies(
+        endpoint: Option<&Url>,
+        certificates: Option<&str>,
+        proxies: Matcher,
+    ) -> io::Result<Self> {
+        let provider = rustls::crypto::ring::default_provider();
+        // This fails only if rustls has a crypto provider already, which is fine.
+        let _ = provider.clone().install_default();
+
+        let tls = match certificates {
+            Some(certificates) => blixard_outbound::tls::trusting(certificates)?,
+            None => {
+                let mut authorities = RootCertStore::empty();
+                // Plain HTTP needs no authorities, and loading them takes time.
+                if endpoint.is_none_or(|url| url.scheme() != "http") {
+                    authorities
+                        .add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+                }
+                ClientConfig::builder_with_provider(provider.into())
+                    .with_safe_default_protocol_versions()
+                    .map_err(io::Error::other)?
+                    .with_root_certificates(authorities)
+                    .with_no_client_auth()
+            }
+        };
+        let connector = Connector::new(tls, proxies);
+        let pool = legacy::Client::builder(TokioExecutor::new())
+            .pool_timer(TokioTimer::new())
+            .build(connector.clone());
+        Ok(Self { pool, connector })
+    }
+
+    /// Sends a request. Its time limit also covers the body of the answer.
+    async fn send(&self, mut request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let agent = HeaderValue::from_static(concat!("blixard/", env!("CARGO_PKG_VERSION")));
+        request.headers_mut().insert(USER_AGENT, agent);
+        if let Some(login) = self.connector.proxy_login(request.uri()) {
+            request.headers_mut().insert(PROXY_AUTHORIZATION, login);
         }
-        if let Some(certificates) = certificates {
-            builder =
-                builder.tls_backend_preconfigured(blixard_outbound::tls::trusting(certificates)?);
-        } else if endpoint.is_some_and(|url| url.scheme() == "http") {
-            // Plain HTTP needs no root certificates. Loading none lets the client work on a host that has none.
-            builder = builder.tls_certs_only([]);
-        }
-        let client = builder.build();
-        client
-            .map(Self)
-            .map_err(|error| io::Error::other(format!("prepare HTTPS: {error}")))
+
+        let deadline = Instant::now() + time_limit(request.body().content_length() as u64);
+        let response = timeout_at(deadline, self.pool.request(request))
+            .await
+            .map_err(|_| timed_out())?;
+        let response = response.map_err(|error| HttpError::new(HttpErrorKind::Request, error))?;
+        Ok(response.map(|body| {
+            let frames = futures::stream::try_unfold(body, move |mut body| async move {
+                match timeout_at(deadline, body.frame()).await {
+                    Ok(Some(Ok(frame))) => Ok(Some((frame, body))),
+                    Ok(Some(Err(error))) => Err(HttpError::new(HttpErrorKind::Interrupted, error)),
+                    Ok(None) => Ok(None),
+                    Err(_) => Err(timed_out()),
+                }
+            });
+            HttpResponseBody::new(StreamBody::new(frames))
+        }))
+    }
+}
+
+/// Returns the time limit of a request, which has to suffice while the uploads yield as far as they can. Rate limits
+/// need no allowance, because an object waits for them before its request.
+fn time_limit(body_bytes: u64) -> Duration {
+    let sending = Duration::from_secs(body_bytes * UPLOADS_MAX / FLOOR_BYTES_PER_S);
+    REQUEST_TIMEOUT_MIN.max(sending + ANSWER_TIMEOUT)
+}
+
+fn timed_out() -> HttpError {
+    let error = io::Error::new(io::ErrorKind::TimedOut, "the request timed out");
+    HttpError::new(HttpErrorKind::Timeout, error)
+}
+
+impl fmt::Debug for Client {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Client").finish_non_exhaustive()
     }
 }
 
@@ -90,7 +167,7 @@ impl HttpService for Client {
             request.headers_mut().insert("content-md5", checksum);
         }
 
-        let response = HttpService::call(&self.0, request).await?;
+        let response = self.send(request).await?;
         if response.status().is_success() {
             return Ok(response);
         }
@@ -175,3 +252,6 @@ impl fmt::Display for Refusal {
 }
 
 impl Error for Refusal {}
+
+#[cfg(test)]
+mod tests;

@@ -9,7 +9,7 @@ use blixard_disks::{CHUNK_BYTES, Piece};
 use blixard_runtime::clock;
 use parking_lot::Mutex;
 
-use super::server::Server;
+use super::server::{Server, self_signed};
 use super::{VM, id, subject, unlimited};
 use crate::{Direction, Pacing, PointManifest, Progress, Repository, VmStore};
 
@@ -213,29 +213,15 @@ fn a_refusal_names_the_region_or_the_flag_that_the_server_needs() {
 
 #[test]
 fn a_self_signed_certificate_is_trusted_only_when_it_is_given() {
-    // OpenSSL marks such a certificate as an authority.
-    let self_signed = || {
-        let key = rcgen::KeyPair::generate().unwrap();
-        let mut request = rcgen::CertificateParams::new(["localhost".to_owned()]).unwrap();
-        request.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-        (request.self_signed(&key).unwrap(), key)
-    };
-    let (certificate, key) = self_signed();
-    let key = rustls::pki_types::PrivateKeyDer::Pkcs8(key.serialize_der().into());
-    let provider = rustls::crypto::ring::default_provider();
-    let config = rustls::ServerConfig::builder_with_provider(provider.into())
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_no_client_auth()
-        .with_single_cert(vec![certificate.der().clone()], key);
-    let server = Server::start(Some(config.unwrap()));
+    let (config, certificate) = self_signed();
+    let server = Server::start(Some(config));
     let mut target = server.target();
 
     assert!(refusal(&target).contains("with --ca-file"));
-    target.certificates = Some(self_signed().0.pem());
+    target.certificates = Some(self_signed().1);
     assert!(refusal(&target).contains("with --ca-file"));
     target.certificates = Some("no certificate".into());
     assert!(refusal(&target).contains("format PEM"));
-    target.certificates = Some(certificate.pem());
+    target.certificates = Some(certificate);
     write(&open(&target), 1, clock::now(), &[1]).unwrap();
 }

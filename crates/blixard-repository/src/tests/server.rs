@@ -14,8 +14,8 @@ const PAGE_OBJECTS: usize = 10;
 const BUCKET: &str = "bucket";
 
 #[derive(Default)]
-pub(super) struct Behaviour {
-    pub(super) objects: BTreeMap<String, Vec<u8>>,
+pub(crate) struct Behaviour {
+    pub(crate) objects: BTreeMap<String, Vec<u8>>,
     /// Method of each request, or `LIST`.
     pub(super) requests: Vec<String>,
     /// Numbers of the requests that get the status 503.
@@ -26,7 +26,7 @@ pub(super) struct Behaviour {
     pub(super) region: Option<&'static str>,
 }
 
-pub(super) struct Server {
+pub(crate) struct Server {
     behaviour: Arc<Mutex<Behaviour>>,
     endpoint: String,
 }
@@ -45,7 +45,7 @@ struct S3Response {
 }
 
 impl Server {
-    pub(super) fn start(tls: Option<rustls::ServerConfig>) -> Self {
+    pub(crate) fn start(tls: Option<rustls::ServerConfig>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let scheme = if tls.is_some() { "https" } else { "http" };
         let port = listener.local_addr().unwrap().port();
@@ -70,17 +70,35 @@ impl Server {
         }
     }
 
-    pub(super) fn behaviour(&self) -> MutexGuard<'_, Behaviour> {
+    pub(crate) fn behaviour(&self) -> MutexGuard<'_, Behaviour> {
         self.behaviour.lock()
     }
 
-    pub(super) fn target(&self) -> BackupTarget {
+    pub(crate) fn target(&self) -> BackupTarget {
         let mut target = BackupTarget::new(format!("s3://{BUCKET}"));
         target.endpoint = Some(self.endpoint.clone());
         target.access_key_id = Some("id-of-the-test".into());
         target.secret_access_key = Some("secret-of-the-test".into());
         target
     }
+}
+
+/// Returns the settings of a server with a new self-signed certificate, and that certificate in PEM.
+pub(crate) fn self_signed() -> (rustls::ServerConfig, String) {
+    let key = rcgen::KeyPair::generate().unwrap();
+    let mut request = rcgen::CertificateParams::new(["localhost".to_owned()]).unwrap();
+    // OpenSSL marks such a certificate as an authority.
+    request.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+    let certificate = request.self_signed(&key).unwrap();
+
+    let key = rustls::pki_types::PrivateKeyDer::Pkcs8(key.serialize_der().into());
+    let provider = rustls::crypto::ring::default_provider();
+    let config = rustls::ServerConfig::builder_with_provider(provider.into())
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth()
+        .with_single_cert(vec![certificate.der().clone()], key);
+    (config.unwrap(), certificate.pem())
 }
 
 fn serve(stream: impl Read + Write, behaviour: &Mutex<Behaviour>) -> io::Result<()> {
