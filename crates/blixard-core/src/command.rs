@@ -24,7 +24,9 @@ use crate::migration::MigrationChange;
 use crate::network::{LanDefinition, Subnet};
 use crate::notification::{Recipient, RecipientName};
 use crate::operation::OperationChange;
-use crate::point::{AttachmentChange, BackupTarget, Job, JobResult, PointVolume, RestoreSource};
+use crate::point::{
+    AttachmentChange, BackupTarget, Job, JobResult, PointVolume, RestoreSource, TargetLimit,
+};
 use crate::pool::PoolChange;
 use crate::stamp::StampReport;
 use crate::team::TeamChange;
@@ -488,6 +490,13 @@ pub enum Change {
     /// Reports the stamp of one of a node's disks.
     #[doc(hidden)]
     ReportStamp(NodeId, Box<StampReport>),
+    /// Sets or removes the rate limit of a target.
+    LimitTarget {
+        /// The target.
+        name: TargetName,
+        /// Its new limit.
+        limit: Option<TargetLimit>,
+    },
 }
 
 impl Change {

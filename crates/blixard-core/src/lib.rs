@@ -138,7 +138,7 @@ pub use point::{
     Attachment, AttachmentChange, AttachmentSource, Backup, BackupFailure, BackupTarget,
     Consistency, EndedJob, GuestAttachments, GuestStart, Job, JobKind, JobResult, LastBackup,
     Point, PointLogin, PointVolume, Points, Pruning, RestoreSource, Snapshot, SnapshotName,
-    Verification, VmPoints,
+    TargetLimit, Verification, VmPoints,
 };
 pub use pool::{DiskLocation, Pool, PoolChange, PoolDefinition, PoolStatus, Pools};
 pub use project::{PortRange, Project, ProjectImage, ProjectUse};
@@ -157,11 +157,11 @@ pub use vm::{
     Allow, Applies, BackupPolicy, BootDevice, BootMode, CardDefinition, CardModel, CdDrive,
     CloudInitReport, ContainerSettings, CpuModel, DefineVm, Definitions, Desired, Difference,
     DiskBus, DiskDefinition, Firmware, FirstBoot, GuestHalt, GuestReport, GuestSize, GuestSystem,
-    Hardware, ImageNeeds, LAZY_BYTES_MIN, LanAddress, Listeners, MacAddress, Mebibytes, Network,
-    Observed, OnHostShutdown, Outbound, Phase, Placement, PlacementRules, Policies, Policy,
-    PolicyChange, PolicySetting, Ports, Power, Protocol, Publication, PublishedPort, Resize,
-    RestartPolicy, Retention, Rpo, Schedule, Seed, SnapshotPolicy, Strategy, SystemUuid, Vm,
-    VmChange, VmDefinition, VmName, VmPhase, VolumeDefinition,
+    Hardware, Hours, ImageNeeds, LAZY_BYTES_MIN, LanAddress, Listeners, MacAddress, Mebibytes,
+    Network, Observed, OnHostShutdown, Outbound, Phase, Placement, PlacementRules, Policies,
+    Policy, PolicyChange, PolicySetting, Ports, Power, Protocol, Publication, PublishedPort,
+    Resize, RestartPolicy, Retention, Rpo, Schedule, Seed, SnapshotPolicy, Strategy, SystemUuid,
+    Vm, VmChange, VmDefinition, VmName, VmPhase, VolumeDefinition,
 };
 
 #[doc(hidden)]

@@ -1,7 +1,9 @@
 //! Requests about snapshots, clones and backups. [`ClientError`] describes the errors of all of them.
 
 use anyhow::anyhow;
-use blixard_core::{Backup, BackupTarget, PointId, SnapshotName, TargetName, VmName, VolumeName};
+use blixard_core::{
+    Backup, BackupTarget, PointId, SnapshotName, TargetLimit, TargetName, VmName, VolumeName,
+};
 use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use http::Method;
@@ -154,6 +156,21 @@ impl Client {
         target: &BackupTarget,
     ) -> Result<(), ClientError> {
         self.call(Method::PUT, &format!("/v1/targets/{name}"), Some(target))
+            .await
+    }
+
+    /// Sets or removes the rate limit of a target. It also applies to running backups.
+    pub async fn limit_target(
+        &self,
+        name: &TargetName,
+        limit: Option<TargetLimit>,
+    ) -> Result<(), ClientError> {
+        let method = if limit.is_some() {
+            Method::PUT
+        } else {
+            Method::DELETE
+        };
+        self.call(method, &format!("/v1/targets/{name}/limit"), limit.as_ref())
             .await
     }
 

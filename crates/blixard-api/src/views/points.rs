@@ -1,8 +1,8 @@
 //! Snapshots, clones, backups, and the jobs that make and restore them.
 
 use blixard_core::{
-    Backup, BackupTarget, EndedJob, LastBackup, PointId, Snapshot, SnapshotName, TargetName, VmId,
-    VmName, VmPoints,
+    Backup, BackupTarget, EndedJob, LastBackup, PointId, Snapshot, SnapshotName, TargetLimit,
+    TargetName, VmId, VmName, VmPoints,
 };
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -122,6 +122,9 @@ pub struct TargetView {
     pub is_encrypted: bool,
     /// VMs whose policy names it.
     pub vms: Vec<VmName>,
+    /// Its rate limit, if it has one.
+    #[serde(default)]
+    pub limit: Option<TargetLimit>,
 }
 
 impl TargetView {
@@ -135,6 +138,7 @@ impl TargetView {
             endpoint,
             is_encrypted: target.key.is_some(),
             vms,
+            limit: None,
         }
     }
 }

@@ -4,7 +4,7 @@
 //! expire.
 //!
 //! ```text
-//! targets.rs    adds and removes targets
+//! targets.rs    adds, limits and removes targets
 //! policy.rs     checks the backup policy of a VM, and records an admin's retention
 //! schedule.rs   when a backup or a verification is due, and which backups have expired
 //! refusal.rs    the refusals of this topic
@@ -19,4 +19,4 @@ mod targets;
 
 pub(crate) use refusal::BackupRefusal;
 pub(crate) use schedule::credible_time;
-pub(crate) use targets::{add_target, remove_target};
+pub(crate) use targets::{add_target, limit_target, remove_target};

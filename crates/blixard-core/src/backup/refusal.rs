@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::explanation::Explanation;
+use crate::limits::BYTES_PER_S_MIN;
 use crate::vm::VmName;
 use crate::{ErrorCode, PolicyName, TargetName, VolumeName};
 
@@ -37,6 +38,7 @@ pub(crate) enum BackupRefusal {
     InUseByRestore {
         target: TargetName,
     },
+    RateTooLow,
 }
 
 impl BackupRefusal {
@@ -86,6 +88,10 @@ impl BackupRefusal {
                 format!("a restore reads from target {target}"),
             )
             .then("wait until it has ended"),
+            Self::RateTooLow => Explanation::invalid(format!(
+                "the limit of a target is at least {BYTES_PER_S_MIN} bytes per second"
+            ))
+            .then("choose a higher rate, or remove the limit"),
         }
     }
 }

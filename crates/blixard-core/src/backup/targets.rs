@@ -1,9 +1,9 @@
-//! Adds and removes the targets of backups.
+//! Adds, limits and removes the targets of backups.
 
 use super::refusal::BackupRefusal;
 use crate::cluster::FeatureLevel;
-use crate::limits::{Checked, TARGETS_MAX, check_limit, listed};
-use crate::point::BackupTarget;
+use crate::limits::{BYTES_PER_S_MIN, Checked, TARGETS_MAX, check_limit, listed};
+use crate::point::{BackupTarget, TargetLimit};
 use crate::vm::Vm;
 use crate::{Answer, Outcome, State, TargetName};
 
@@ -75,6 +75,22 @@ fn check_known_target(state: &State, name: &TargetName, target: &BackupTarget) -
     .into())
 }
 
+pub(crate) fn limit_target(
+    state: &mut State,
+    name: &TargetName,
+    limit: Option<TargetLimit>,
+) -> Outcome {
+    state.target(name)?;
+    match limit {
+        Some(limit) if limit.bytes_per_s < BYTES_PER_S_MIN => {
+            return Err(BackupRefusal::RateTooLow.into());
+        }
+        Some(limit) => state.points.limits.insert(name.clone(), limit),
+        None => state.points.limits.remove(name),
+    };
+    Ok(Answer::Done)
+}
+
 pub(crate) fn remove_target(state: &mut State, name: &TargetName) -> Outcome {
     state.target(name)?;
     for policy in state.policies.all() {
@@ -108,6 +124,7 @@ pub(crate) fn remove_target(state: &mut State, name: &TargetName) -> Outcome {
     }
 
     state.points.targets.remove(name);
+    state.points.limits.remove(name);
     for project in state.teams.projects.values_mut() {
         project.targets.remove(name);
     }

@@ -17,6 +17,7 @@ impl Change {
     pub fn level(&self) -> FeatureLevel {
         match self {
             Self::ReportStamp(..)
+            | Self::LimitTarget { .. }
             | Self::Operation(_, OperationChange::Recover(_) | OperationChange::ImportVm(_)) => {
                 FeatureLevel::FIFTH
             }
@@ -208,6 +209,7 @@ impl Change {
             | Self::RotateLogins(_)
             | Self::ReportLogin { .. }
             | Self::AddTarget { .. }
+            | Self::LimitTarget { .. }
             | Self::RemoveTarget(_)
             | Self::DefineLan(_)
             | Self::DeleteLan(_)

@@ -235,6 +235,7 @@ impl AuditEntry {
             ["logins", ..] => Some("rotate logins"),
             [target, "added"] if target.starts_with("target=") => Some("add target"),
             [target, "removed"] if target.starts_with("target=") => Some("remove target"),
+            [target, ..] if target.starts_with("target=") => Some("limit target"),
             ["snapshot", ..] => Some("create snapshot"),
             ["backup", ..] => Some("create backup"),
             ["delete", "snapshot", ..] => Some("delete snapshot"),

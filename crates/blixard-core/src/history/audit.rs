@@ -199,6 +199,17 @@ fn audited_operation(state: &State, command: &Command) -> Option<(AuditOperation
             AuditOperation::ChangeSettings,
             format!("target={name} added"),
         ),
+        Change::LimitTarget { name, limit } => {
+            let mut object = format!("target={name} limit=");
+            match limit {
+                Some(limit) => object += &format!("{}B/s", limit.bytes_per_s),
+                None => object += "none",
+            }
+            if let Some(hours) = limit.and_then(|limit| limit.hours) {
+                object += &format!(" hours={hours}");
+            }
+            (AuditOperation::ChangeSettings, object)
+        }
         Change::RemoveTarget(name) => (
             AuditOperation::ChangeSettings,
             format!("target={name} removed"),

@@ -216,6 +216,7 @@ pub(crate) fn events_of(state: &State, command: &Command) -> Vec<EventKind> {
         | Change::DeleteLan(_)
         | Change::SetSubnet(_)
         | Change::LabelNode(..)
+        | Change::LimitTarget { .. }
         | Change::ReportNetworks { .. }
         | Change::ConnectClient { .. }
         | Change::ReportHostName { .. }

@@ -180,6 +180,11 @@ pub(crate) fn check_points(state: &State) -> Result<(), String> {
     {
         return Err(format!("the unknown VM {id} has attachments"));
     }
+    for name in state.points.limits.keys() {
+        if state.target(name).is_err() {
+            return Err(format!("the unknown target {name} has a rate limit"));
+        }
+    }
     for (id, points) in &state.points.vms {
         let vm = state
             .vms

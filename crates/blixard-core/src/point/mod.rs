@@ -28,7 +28,7 @@ pub use record::{
     PointLogin, PointVolume, Points, Pruning, RestoreSource, Snapshot, SnapshotName, Verification,
     VmPoints,
 };
-pub use target::BackupTarget;
+pub use target::{BackupTarget, TargetLimit};
 
 pub(crate) use record::AdminRetention;
 pub(crate) use refusal::PointRefusal;

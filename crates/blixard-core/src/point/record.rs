@@ -17,7 +17,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::attachment::{Attachment, AttachmentSource, GuestAttachments};
-use super::target::BackupTarget;
+use super::target::{BackupTarget, TargetLimit};
 use crate::login::LoginGeneration;
 use crate::names::name_type;
 use crate::stamp::{PointStamp, Stamp, Uptime};
@@ -44,6 +44,9 @@ pub struct Points {
     /// Points that guests read. Those of a guest that has ended with its host remain until the next report of its VM.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) attachments: BTreeMap<VmId, GuestAttachments>,
+    /// Rate limits of targets. From feature level 5 on.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) limits: BTreeMap<TargetName, TargetLimit>,
 }
 
 /// Points and jobs of one VM.

@@ -6,8 +6,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::FeatureLevel;
-use crate::limits::{self, Checked, TARGET_TEXT_BYTES_MAX};
-use crate::{Rejection, State, TargetName};
+use crate::limits::{self, BYTES_PER_S_MIN, Checked, TARGET_TEXT_BYTES_MAX};
+use crate::vm::{HOURS_PATTERN, Hours};
+use crate::{Rejection, State, TargetName, UnixMs};
 
 /// Length of the certificates of a target. One takes up to 2 KiB.
 const CERTIFICATES_BYTES_MAX: usize = 16 << 10;
@@ -111,7 +112,42 @@ impl fmt::Debug for BackupTarget {
     }
 }
 
+/// Rate limit of a target. It applies to each node separately, and only to writes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct TargetLimit {
+    /// Most bytes that a node writes to the target in a second.
+    #[schemars(range(min = BYTES_PER_S_MIN))]
+    pub bytes_per_s: u64,
+    /// Hours in which the limit applies, such as `08:00-23:00` in UTC or `22:00-06:00 Europe/Berlin`. Without a value,
+    /// it always applies.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<String>", regex(pattern = HOURS_PATTERN))]
+    pub hours: Option<Hours>,
+}
+
+impl TargetLimit {
+    /// Creates a limit.
+    pub fn new(bytes_per_s: u64, hours: Option<Hours>) -> Self {
+        Self { bytes_per_s, hours }
+    }
+
+    /// Returns the rate at a time, or `None` outside of the hours.
+    pub fn bytes_per_s_at(self, at: UnixMs) -> Option<u64> {
+        match self.hours {
+            Some(hours) if !hours.contains(at) => None,
+            _ => Some(self.bytes_per_s),
+        }
+    }
+}
+
 impl State {
+    /// Returns the rate limit of a target, if it has one.
+    pub fn target_limit(&self, name: &TargetName) -> Option<TargetLimit> {
+        self.points.limits.get(name).copied()
+    }
+
     /// Returns a target.
     ///
     /// # Errors

@@ -239,6 +239,7 @@ impl State {
             } => login::report_login(self, *id, *generation, *is_exclusive),
             Change::AddTarget { name, target } => backup::add_target(self, name, target),
             Change::RemoveTarget(name) => backup::remove_target(self, name),
+            Change::LimitTarget { name, limit } => backup::limit_target(self, name, *limit),
             Change::AddJob { id, job } => job::add_job(self, *id, job, at),
             Change::DefineVmFrom {
                 vm,

@@ -12,6 +12,7 @@ mod container;
 mod cpu;
 mod defaults;
 mod hardware;
+mod hours;
 mod lan_address;
 mod policy;
 mod property;
@@ -43,6 +44,7 @@ pub use container::ContainerSettings;
 pub use cpu::{CpuModel, OnHostShutdown};
 pub use defaults::{GuestSystem, ImageNeeds};
 pub use hardware::{BootDevice, CardModel, CdDrive, DiskBus, Hardware, SystemUuid};
+pub use hours::Hours;
 pub use lan_address::{LanAddress, MacAddress};
 pub use policy::{Policy, PolicySetting};
 pub use property::Applies;
@@ -53,6 +55,7 @@ pub use size::Mebibytes;
 pub use snapshots::SnapshotPolicy;
 
 pub(crate) use calendar::compact_time;
+pub(crate) use hours::HOURS_PATTERN;
 pub(crate) use record::{Fields, Record, Stored};
 
 /// Definition of a VM.

@@ -33,9 +33,10 @@ mod run;
 pub use definition::{
     Allow, Applies, BackupPolicy, BootDevice, CardDefinition, CardModel, CdDrive,
     ContainerSettings, CpuModel, DefineVm, Definitions, Difference, DiskBus, DiskDefinition,
-    FirstBoot, GuestSystem, Hardware, ImageNeeds, LanAddress, Listeners, MacAddress, Mebibytes,
-    Network, OnHostShutdown, Outbound, PlacementRules, Policy, PolicySetting, Ports, Publication,
-    Retention, Rpo, Schedule, SnapshotPolicy, SystemUuid, VmDefinition, VolumeDefinition,
+    FirstBoot, GuestSystem, Hardware, Hours, ImageNeeds, LanAddress, Listeners, MacAddress,
+    Mebibytes, Network, OnHostShutdown, Outbound, PlacementRules, Policy, PolicySetting, Ports,
+    Publication, Retention, Rpo, Schedule, SnapshotPolicy, SystemUuid, VmDefinition,
+    VolumeDefinition,
 };
 #[allow(deprecated, reason = "released items stay")]
 pub use options::VmOptions;
@@ -48,7 +49,7 @@ pub use record::{
     RestartPolicy, SEED_BYTES_MAX, SSH_KEYS_MAX, Seed, Strategy, Vm, VmName, VmPhase,
 };
 
-pub(crate) use definition::{Record, compact_time};
+pub(crate) use definition::{HOURS_PATTERN, Record, compact_time};
 pub(crate) use definition_store::{
     check_definitions, definition_additions, forget_definition, restore_additions,
     restore_definitions,

@@ -888,6 +888,7 @@ fn each_change_requires_its_role() {
             "RotateLogins",
             "ReportLogin",
             "AddTarget",
+            "LimitTarget",
             "RemoveTarget",
         ],
         &[

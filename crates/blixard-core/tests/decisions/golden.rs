@@ -362,6 +362,10 @@ pub(crate) fn changes() -> Vec<(&'static str, Change)> {
     ];
     all.into_iter()
         .chain(crate::vm_imports::examples())
+        .chain([crate::target_limits::limit_nas(
+            2 << 20,
+            "08:00-23:00 Europe/Berlin",
+        )])
         .map(|change| (file_of(&change), change))
         .collect()
 }
@@ -458,6 +462,7 @@ fn file_of(change: &Change) -> &'static str {
         Change::Pool(_) => "pool",
         Change::Device(_) => "device",
         Change::ReportStamp(..) => "report_stamp",
+        Change::LimitTarget { .. } => "limit_target",
     }
 }
 

@@ -52,6 +52,7 @@ mod rng;
 mod scheduler;
 mod simulation;
 mod storage;
+mod target_limits;
 mod teams;
 mod trash;
 mod vm_changes;

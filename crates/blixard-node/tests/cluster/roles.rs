@@ -160,6 +160,8 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
     ("GET", "/v1/targets", Viewer),
     ("PUT", "/v1/targets/{target}", Admin),
     ("DELETE", "/v1/targets/{target}", Admin),
+    ("PUT", "/v1/targets/{target}/limit", Admin),
+    ("DELETE", "/v1/targets/{target}/limit", Admin),
     ("POST", "/v1/targets/{target}/probe", Admin),
     ("GET", "/v1/targets/{target}/key", Admin),
     ("GET", "/v1/targets/{target}/backups", Viewer),

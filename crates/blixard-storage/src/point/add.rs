@@ -37,6 +37,7 @@ impl PointWorker {
         let turn = self.turn(vec![vm], needs, cancel).await;
 
         let context = self.context.clone();
+        let limiters = self.limiters.clone();
         let runtime = tokio::runtime::Handle::current();
         tasks::blocking(move || {
             // The closure owns the whole turn, so that the disk stays locked until the work ends.
@@ -47,6 +48,7 @@ impl PointWorker {
             let temporary = PointId(id.0.map(|byte| !byte));
             let work = Work {
                 context: &context,
+                limiters: &limiters,
                 runtime,
                 vm,
                 launches,

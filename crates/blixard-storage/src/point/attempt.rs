@@ -121,12 +121,14 @@ impl PointWorker {
         let is_interrupted = turn.is_interrupted.clone();
         let runtime = tokio::runtime::Handle::current();
         let job = job.clone();
+        let limiters = self.limiters.clone();
         let running = self.context.blocking(move |context| {
             // The thread keeps the whole turn until it ends.
             let turn = turn;
             let progress = &turn.progress;
             Work {
                 context,
+                limiters: &limiters,
                 runtime,
                 vm,
                 launches,

@@ -2,30 +2,12 @@
 
 use std::io;
 
-use blixard_blobs::Limits;
 use blixard_core::copies::BackupAge;
 use blixard_core::steps::reason_of;
-use blixard_core::{EndpointId, FeatureLevel, JobResult, Point, Pruning, TargetName};
-use blixard_repository::{Direction, Pacing, Progress, VmStore};
-use blixard_runtime::tasks;
+use blixard_core::{FeatureLevel, JobResult, Point, Pruning, TargetName};
+use blixard_repository::VmStore;
 
 use super::work::Work;
-
-/// Placeholder peer under which transfers with backup targets are rate limited. No node has this key, so only the
-/// limits of the whole node apply.
-const TARGETS: EndpointId = EndpointId([0; 32]);
-
-/// Returns the pace of long work on a target, within the node's limits for transfers.
-pub fn pacing(limits: &Limits, progress: &Progress) -> Pacing {
-    let limits = limits.clone();
-    Pacing::new(progress).with_rate_limit(move |direction, bytes| {
-        let direction = match direction {
-            Direction::Up => blixard_blobs::Direction::Up,
-            Direction::Down => blixard_blobs::Direction::Down,
-        };
-        tasks::bulk().block_on(limits.admit(direction, TARGETS, bytes));
-    })
-}
 
 impl Work<'_> {
     /// Deletes the expired backups after a scheduled one, and returns the result of that job.

@@ -10,6 +10,7 @@
 //! work.rs      moves the data between the driver and a repository, on a thread of its own
 //! restore.rs   replaces the disks of a VM, and begins their new branch
 //! backups.rs   deletes expired backups, and verifies the others
+//! pacing.rs    keeps the work on a target within the rate limits
 //! add.rs       adds a snapshot that another node has made
 //! export.rs    streams a disk to a client
 //! ```
@@ -19,6 +20,7 @@ mod attempt;
 mod backups;
 mod export;
 mod image;
+mod pacing;
 mod restore;
 mod turn;
 mod work;
@@ -36,7 +38,8 @@ use tokio::sync::Semaphore;
 
 use crate::context::{Activity, Context};
 use crate::ids::random_id;
-pub use backups::pacing;
+use pacing::TargetLimiters;
+pub use pacing::pacing;
 pub(crate) use work::{receivers_of, replica_receiver};
 
 /// Backups of one node at a time. More would only share the same disk and link.
@@ -53,6 +56,7 @@ pub struct PointWorker {
     context: Arc<Context>,
     backups: Arc<Semaphore>,
     other_jobs: Arc<Semaphore>,
+    limiters: Arc<TargetLimiters>,
 }
 
 impl Activity {
@@ -88,6 +92,7 @@ impl PointWorker {
             context,
             backups: Semaphore::new(BACKUPS_MAX).into(),
             other_jobs: Semaphore::new(OTHER_JOBS_MAX).into(),
+            limiters: Arc::default(),
         }
     }
 

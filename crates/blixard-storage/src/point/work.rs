@@ -10,6 +10,7 @@ use blixard_hypervisor::{GuestActivity, GuestError, Launch, Piece, Tracking};
 use blixard_repository::{Pacing, PointManifest, Progress, Repository, Sink, Subject, VmStore};
 use blixard_runtime::clock;
 
+use super::pacing::TargetLimiters;
 use crate::context::Context;
 use crate::failure::driver_error;
 use crate::ids::random_id;
@@ -22,6 +23,7 @@ const SNAPSHOTS: &str = "snapshot";
 
 pub(super) struct Work<'a> {
     pub(super) context: &'a Context,
+    pub(super) limiters: &'a TargetLimiters,
     pub(super) runtime: tokio::runtime::Handle,
     pub(super) vm: VmId,
     /// The VMs whose disks the job uses.
@@ -113,7 +115,8 @@ impl Work<'_> {
             JobKind::Restore(RestoreSource::Backup(target, point)) => {
                 // The backup was read when the restore was requested, so a failure of the target is likely to be
                 // temporary. Unlike `backups_on`, this therefore waits through an outage from the first request on.
-                let repository = Repository::open_paced(&self.target(target)?, self.pacing())?;
+                let repository =
+                    Repository::open_paced(&self.target(target)?, self.pacing(target))?;
                 self.restore(job.id, &store_of_backup(&repository, *point)?, *point)
             }
             _ => Err(io::Error::new(
@@ -136,8 +139,8 @@ impl Work<'_> {
         target.map_err(io::Error::other)
     }
 
-    fn pacing(&self) -> Pacing {
-        super::pacing(self.context.images.limits(), self.progress)
+    fn pacing(&self, target: &TargetName) -> Pacing {
+        self.limiters.pacing(self.context, target, self.progress)
     }
 
     fn backups_on(&self, target: &TargetName) -> io::Result<VmStore> {
@@ -148,7 +151,7 @@ impl Work<'_> {
             .ok_or_else(deleted)?;
         // A target that is down from the start fails the job within seconds, so that users learn of it.
         let repository = Repository::open(&self.target(target)?)?;
-        repository.pace(self.pacing());
+        repository.pace(self.pacing(target));
         Ok(repository.store(cluster, self.vm))
     }
 

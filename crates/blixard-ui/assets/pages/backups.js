@@ -3,8 +3,10 @@
 import { button, checkbox, choice, command, confirmButton, field, flag, notify, openForm } from "../actions.js";
 import { ALL_PROJECTS, request, requestBackups } from "../api.js";
 import { h } from "../dom.js";
-import { bytes, count, time } from "../format.js";
+import { NONE, bytes, count, rate, time } from "../format.js";
 import { announce, awaitOperation, runOperation } from "../operations.js";
+import { RATE, parseRate, quantityField, rateText } from "../pickers/quantity.js";
+import { hoursField } from "../pickers/schedule.js";
 import { NAME, inProject } from "../projects.js";
 import { projectOf, resource, vms } from "../state.js";
 import { table } from "../table.js";
@@ -104,6 +106,42 @@ function openTargetForm() {
       };
     },
   });
+}
+
+/** @param {Api["TargetView"]} view */
+function openLimitForm({ name: target, limit: present }) {
+  openForm({
+    title: `Limit the backups to ${target}`,
+    text: "Each host writes to the target at most at this rate. Running backups follow at once, and restores have no limit.",
+    manual: "backups.md",
+    fields: [
+      quantityField("Rate", "limit", RATE, { value: rateText(present?.bytes_per_s), placeholder: "no limit" }),
+      hoursField("Hours", "hours", present?.hours ?? ""),
+    ],
+    submit: "Set limit",
+    plan({ limit, hours }) {
+      const bytes_per_s = parseRate(limit);
+      const flags = limit ? ["--limit", limit, "--hours", hours || "always"] : ["--limit", "none"];
+      return {
+        command: command("backup", "target", "set", target, flags),
+        run: () =>
+          bytes_per_s === null
+            ? request("DELETE /v1/targets/{target}/limit", { target })
+            : request("PUT /v1/targets/{target}/limit", { target }, { bytes_per_s, hours: hours || null }),
+        done: limit ? `The limit of target ${target} is set.` : `Target ${target} has no limit.`,
+      };
+    },
+  });
+}
+
+/** @param {Api["TargetView"]} view */
+const limitButton = (view) => button("Set limit", () => openLimitForm(view), { role: "admin", subject: view.name });
+
+/** @param {Api["TargetView"]} view */
+function limitCell({ limit }) {
+  if (!limit) return NONE;
+  const { bytes_per_s, hours } = limit;
+  return [rate(bytes_per_s), hours && hint(hours.includes(" ") ? hours : `${hours} UTC`)];
 }
 
 export const targetButton = (/** @type {boolean} */ isMain) =>
@@ -281,7 +319,16 @@ export function backupsPage(signal) {
       ["Location", (target) => target.location, (target) => [h("code", target.location), hint(target.endpoint)]],
       ["Encrypted", (target) => (target.is_encrypted ? "yes" : "no")],
       ["Scheduled for", (target) => target.vms.length, (target) => someVms(target.vms)],
-      ["Actions", null, ({ name }) => [verifyButton(`all on ${name}`, name), removeButton(name)]],
+      ["Limit", (target) => target.limit?.bytes_per_s, limitCell],
+      [
+        "Actions",
+        null,
+        (target) => [
+          verifyButton(`all on ${target.name}`, target.name),
+          limitButton(target),
+          removeButton(target.name),
+        ],
+      ],
     ],
   });
   return () => [

@@ -44,6 +44,15 @@ export const inMib = (size) => parseFloat(size) * 1024 ** "MGT".indexOf(size.sli
 /** Returns a size in its largest whole unit. @param {number} mib */
 export const sizeOf = (mib) => (mib % 1024 ? `${mib}M` : `${mib / 1024}G`);
 
+/** Returns the bytes per second of a rate such as `2MiB/s`, or `null` for an empty text. @param {string} text */
+export const parseRate = (text) => (text ? parseInt(text, 10) * 1024 ** (1 + "KMG".indexOf(text.slice(-5, -4))) : null);
+
+/** Returns a rate in bytes per second as a flag takes it. @param {number | null | undefined} limit */
+export function rateText(limit) {
+  if (!limit) return "";
+  return limit % 2 ** 20 ? `${Math.ceil(limit / 1024)}KiB/s` : `${limit / 2 ** 20}MiB/s`;
+}
+
 /** Describes a number and its unit. @type {(label: string, quantity: Quantity, scale: Scale, controls: import("./picker.js").Controls, attributes?: object) => Described} */
 export const quantityControls = (label, quantity, scale, { input, select }, attributes) =>
   h(

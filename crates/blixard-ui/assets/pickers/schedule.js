@@ -1,4 +1,4 @@
-// Fields for the schedules of backups and snapshots, and for their retention.
+// Fields for the schedules of backups and snapshots, for their retention, and for the hours of a limit.
 
 import { h } from "../dom.js";
 import { picker } from "./picker.js";
@@ -46,11 +46,15 @@ function formatSchedule(schedule) {
   return period + (time && `@${time}`) + (zone === "UTC" ? "" : ` ${zone}`);
 }
 
-/** Returns the schedule of a backup at two in the morning, by the clock of this browser. */
-export function nightly() {
+function browserZone() {
   const { timeZone } = Intl.DateTimeFormat().resolvedOptions();
-  return formatSchedule({ ...parseSchedule("daily@02:00"), zone: ZONES.includes(timeZone) ? timeZone : "UTC" });
+  return ZONES.includes(timeZone) ? timeZone : "UTC";
 }
+
+const zoneChoices = () => ZONES.map((zone) => /** @type {[string, string]} */ ([zone, zone]));
+
+/** Returns the schedule of a backup at two in the morning, by the clock of this browser. */
+export const nightly = () => formatSchedule({ ...parseSchedule("daily@02:00"), zone: browserZone() });
 
 /** Returns a schedule in words. @param {string} text */
 export function scheduleText(text) {
@@ -63,14 +67,13 @@ export function scheduleText(text) {
 /** @type {(label: string, schedule: Schedule, controls: Controls, mayBeNever: boolean) => Content} */
 function scheduleControls(label, schedule, controls, mayBeNever) {
   const { input, select } = controls;
-  const zones = () => ZONES.map((zone) => /** @type {[string, string]} */ ([zone, zone]));
   return [
     select(label, schedule, "period", mayBeNever ? [["", "never"], ...PERIODS] : PERIODS),
     schedule.period === "interval" &&
       quantityControls(`${label}: interval`, schedule.interval, INTERVAL, controls, { required: true }),
     hasTime(schedule) && [
       input(`${label}: time`, schedule, "time", { type: "time" }),
-      select(`${label}: time zone`, schedule, "zone", zones()),
+      select(`${label}: time zone`, schedule, "zone", zoneChoices()),
     ],
   ];
 }
@@ -157,5 +160,31 @@ export const snapshotsField = (label, name, text) =>
     view: ({ schedule, retention }, controls) => [
       scheduleControls(label, schedule, controls, true),
       schedule.period && retentionControls(`${label}: retention`, retention, SNAPSHOT_RULES, controls),
+    ],
+  });
+
+/** Creates the field for hours such as `08:00-23:00 Europe/Berlin`. An empty text means the whole day. @type {Field} */
+export const hoursField = (label, name, text) =>
+  picker({
+    label,
+    name,
+    text,
+    kind: "wide",
+    parse(text) {
+      const [, start = "08:00", end = "23:00", zone = text ? "UTC" : browserZone()] =
+        /^(\S+?)-(\S+)(?: (.+))?$/.exec(text) ?? [];
+      return { kind: text && "hours", start, end, zone };
+    },
+    format: ({ kind, start, end, zone }) => kind && `${start}-${end}${zone === "UTC" ? "" : ` ${zone}`}`,
+    view: (hours, { input, select }) => [
+      select(label, hours, "kind", [
+        ["", "all day"],
+        ["hours", "between…"],
+      ]),
+      hours.kind && [
+        input(`${label}: start`, hours, "start", { type: "time", required: true }),
+        input(`${label}: end`, hours, "end", { type: "time", required: true }),
+        select(`${label}: time zone`, hours, "zone", zoneChoices()),
+      ],
     ],
   });

@@ -4,13 +4,10 @@
 import { button, choice, command, field, flag, openForm } from "../actions.js";
 import { request } from "../api.js";
 import { NONE, bytes, rate, sum } from "../format.js";
-import { RATE, quantityField } from "../pickers/quantity.js";
+import { RATE, parseRate, quantityField, rateText } from "../pickers/quantity.js";
 import { changesOf, hostName, hostWord, resource } from "../state.js";
 import { table } from "../table.js";
 import { card, header, hostChoices, loaded, nodeLink } from "../widgets.js";
-
-const parseRate = (text) => (text ? parseInt(text, 10) * 1024 ** (1 + "KMG".indexOf(text.at(-5))) : null);
-const rateText = (limit) => limit && (limit % 2 ** 20 ? `${Math.ceil(limit / 1024)}KiB/s` : `${limit / 2 ** 20}MiB/s`);
 
 function openLimitForm({ node, peer, up_bytes_per_s: up, down_bytes_per_s: down }) {
   const others = hostChoices(({ id }) => id !== node);

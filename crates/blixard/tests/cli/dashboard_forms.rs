@@ -294,3 +294,28 @@ fn the_form_uploads_an_iso_and_a_refused_vm_leaves_no_volume() {
     assert_eq!(definition["hardware"]["cds"], drives);
     assert_eq!(browser.errors(), [""; 0]);
 }
+
+#[test]
+fn the_form_sets_the_limit_of_a_target_with_its_hours() {
+    let cluster = NamedCluster::founded();
+    let folder = cluster.env.path("backups");
+    std::fs::create_dir(&folder).unwrap();
+    cluster.ok(&format!(
+        "backup target add nas {} --no-encryption",
+        folder.display()
+    ));
+    let (_dashboard, browser) = open(&cluster);
+
+    go(&browser, "backups");
+    browser.click("Set limit");
+    browser.fill_quantity("Rate", "2 MiB/s");
+    browser.choose("[aria-label=Hours]", "between");
+    browser.choose("[aria-label='Hours: time zone']", "Europe/Berlin");
+    browser.submit();
+    browser.sees("main", "08:00-23:00 Europe/Berlin");
+    let shown = cluster.ok("backup target show nas");
+    assert!(
+        shown.contains("2 MiB/s, 08:00-23:00 Europe/Berlin"),
+        "{shown}"
+    );
+}

@@ -55,7 +55,7 @@ fn every_command_shows_examples() {
     let expected = "api openapi|api proxy|apply|backup attach|backup attachments|backup create|backup delete|\
                     backup detach|backup extract|backup list|\
                     backup restore|backup show|backup target add|backup target delete|backup target export-key|\
-                    backup target list|backup target show|backup verify|catalog follow|catalog list|\
+                    backup target list|backup target set|backup target show|backup verify|catalog follow|catalog list|\
                     catalog publish|catalog pull|catalog show|catalog unfollow|catalog withdraw|client create|\
                     client grant|client id|client list|client revoke|client show|cluster discover|cluster dns-record|\
                     cluster join|cluster leave|cluster log|cluster rebalance|cluster recover|\
@@ -119,6 +119,7 @@ fn the_examples_are_valid_commands() {
         "backup verify",
         "backup target add",
         "backup target list",
+        "backup target set",
         "backup target delete",
         "operation cancel",
         "operation list",

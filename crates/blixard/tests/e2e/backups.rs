@@ -385,3 +385,49 @@ fn projects_that_share_a_target_see_only_their_own_backups() {
     assert_eq!(in_job("vm list -o name").stdout, "copy.shop\ndb.shop\n");
     assert_eq!(site.ok("backup list -o name").lines().count(), 3);
 }
+
+#[test]
+fn the_limit_of_a_target_holds_a_backup_back_until_it_is_removed() {
+    const MIB: usize = 48;
+    let site = Site::start();
+    let mut disk = vec![0; MIB << 20];
+    blake3::Hasher::new().finalize_xof().fill(&mut disk);
+    disk[446..510].fill(0);
+    disk[510..512].copy_from_slice(&[0x55, 0xaa]);
+    let file = site.0.env.write("disk.raw", disk);
+    site.ok(&format!("image import --name plain {file}"));
+    site.create("db");
+    let (folder, access) = site.add_target("nas");
+
+    for (flags, advice) in [
+        ("", "give --limit or --hours"),
+        ("--hours 08:00-23:00", "--limit 2MiB/s"),
+        ("--limit 1KiB/s", "at least 128KiB/s"),
+        ("--limit 2MiB/s --hours 8-23", "such as 08:00-23:00"),
+    ] {
+        let refused = site.run(&format!("backup target set nas {flags}"));
+        let refusal = refused.ends_with(Exit::Usage).stderr;
+        assert!(refusal.contains(advice), "{refusal}");
+    }
+
+    // Each flag changes only its part, and new credentials change neither.
+    site.ok(&format!(
+        "backup target add nas {access} --limit 2MiB/s --hours 22:00-06:00"
+    ));
+    site.ok("backup target set nas --limit 128KiB/s");
+    site.ok(&format!("backup target add nas {access}"));
+    let list = site.ok("backup target list");
+    assert!(list.contains("128 KiB/s, 22:00-06:00 UTC"), "{list}");
+    let limit = &site.json("backup target set nas --hours always")["limit"];
+    assert_eq!(*limit, serde_json::json!({ "bytes_per_s": 128 << 10 }));
+
+    // Under this limit, the first chunk takes 8 seconds, and the backup 6 minutes.
+    let begun = std::time::Instant::now();
+    site.ok("backup create db --no-wait");
+    eventually("the first chunk", || {
+        folder.join("chunks").exists().then_some(())
+    });
+    assert!(begun.elapsed().as_secs() >= 4);
+    site.ok("backup target set nas --limit none");
+    site.await_output("backup list", "complete");
+}

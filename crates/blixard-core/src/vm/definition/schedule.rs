@@ -135,9 +135,7 @@ impl Schedule {
     #[doc(hidden)]
     pub fn time_in_utc(self) -> Option<String> {
         let time_s = self.offset_s % DAY_S;
-        let hours = time_s / HOUR_S;
-        let minutes = time_s % HOUR_S / MINUTE_S;
-        (time_s > 0 && self.zone.is_none()).then(|| format!("{hours:02}:{minutes:02}"))
+        (time_s > 0 && self.zone.is_none()).then(|| time_text(time_s))
     }
 
     /// Returns the lowest feature level whose releases can read its text.
@@ -150,14 +148,7 @@ impl Schedule {
 
     /// Returns the schedule with its time zone as the database writes it.
     pub(super) fn with_known_zone(mut self) -> Result<Self, String> {
-        if let Some(zone) = self.zone {
-            let Some(known) = zone.known() else {
-                return Err(format!(
-                    "the time zone {zone} is unknown: use one like Europe/Berlin"
-                ));
-            };
-            self.zone = Some(known);
-        }
+        self.zone = self.zone.map(known_zone).transpose()?;
         Ok(self)
     }
 }
@@ -198,7 +189,7 @@ fn read_cycle(word: &str) -> Option<(Cycle, i64)> {
 }
 
 /// Parses `HH:MM` to seconds.
-fn time_of_day(text: &str) -> Option<i64> {
+pub(super) fn time_of_day(text: &str) -> Option<i64> {
     let (hours, minutes) = text.split_once(':')?;
     if minutes.len() != 2 {
         return None;
@@ -206,6 +197,25 @@ fn time_of_day(text: &str) -> Option<i64> {
     let hours = i64::from(hours.parse::<u8>().ok()?);
     let minutes = i64::from(minutes.parse::<u8>().ok()?);
     (hours < 24 && minutes < 60).then_some(hours * HOUR_S + minutes * MINUTE_S)
+}
+
+/// Returns a time of day as `HH:MM`.
+pub(super) fn time_text(time_s: i64) -> String {
+    format!("{:02}:{:02}", time_s / HOUR_S, time_s % HOUR_S / MINUTE_S)
+}
+
+/// Parses the name of a time zone. UTC is `Some(None)`.
+pub(super) fn read_zone(name: &str) -> Option<Option<ZoneName>> {
+    if name.eq_ignore_ascii_case("UTC") {
+        return Some(None);
+    }
+    ZoneName::new(name).map(Some)
+}
+
+/// Returns the name of a time zone as the database writes it.
+pub(super) fn known_zone(zone: ZoneName) -> Result<ZoneName, String> {
+    zone.known()
+        .ok_or_else(|| format!("the time zone {zone} is unknown: use one like Europe/Berlin"))
 }
 
 fn read_schedule(text: &str) -> Option<Schedule> {
@@ -226,8 +236,8 @@ fn read_schedule(text: &str) -> Option<Schedule> {
         offset_s += time_of_day(time)?;
     }
     let zone = match zone {
-        Some(name) if !name.eq_ignore_ascii_case("UTC") => Some(ZoneName::new(name)?),
-        _ => None,
+        Some(name) => read_zone(name)?,
+        None => None,
     };
     Some(Schedule {
         cycle,
@@ -285,12 +295,7 @@ impl fmt::Display for Schedule {
 
         let time_s = self.offset_s % DAY_S;
         if time_s > 0 {
-            write!(
-                f,
-                "@{:02}:{:02}",
-                time_s / HOUR_S,
-                time_s % HOUR_S / MINUTE_S
-            )?;
+            write!(f, "@{}", time_text(time_s))?;
         }
         match self.zone {
             Some(zone) => write!(f, " {zone}"),

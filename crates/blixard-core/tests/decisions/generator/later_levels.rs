@@ -52,6 +52,7 @@ pub(super) fn change() -> impl Strategy<Value = Change> {
         5 => crate::pools::any_change(),
         3 => crate::devices::any_change(),
         14 => crate::points::any_change(),
+        1 => (0_u64..3).prop_map(|mib| crate::target_limits::limit_nas(mib << 20, "22:00-06:00")),
         8 => crate::operations::any_change(any_vm(), node_id()),
         4 => crate::copies::any_report(any_vm(), node_id()),
         4 => crate::copies::any_recovery(any_vm(), node_id()),

@@ -2,6 +2,7 @@
 
 mod attachment;
 mod choice;
+mod limit;
 mod listing;
 mod local;
 mod location;

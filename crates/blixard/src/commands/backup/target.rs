@@ -2,12 +2,13 @@
 
 use std::path::{Path, PathBuf};
 
-use anyhow::bail;
+use anyhow::{Context, bail};
 use blixard_api::{Client, ClientError, FaultKind, TargetView};
 use blixard_core::TargetName;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
+use super::limit::{LimitFlags, limit_text};
 use super::location::{Access, is_free_for_key, read_key, write_key_file};
 use crate::failure::{Exit, Failure};
 use crate::support::confirmation::Confirmation;
@@ -29,6 +30,23 @@ pub(in crate::commands) enum Verb {
 
 The credentials of a bucket come from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.")]
     Add(Add),
+    /// Change the rate limit of a target. The change also applies to running backups.
+    ///
+    /// Backups to S3 slow down by themselves when they delay other traffic. A limit caps them at a fixed rate. It
+    /// applies to each host separately, and does not slow restores.
+    #[command(after_help = "Examples:
+  blixard backup target set offsite --limit 2MiB/s
+  blixard backup target set offsite --limit 2MiB/s --hours \"08:00-23:00 Europe/Berlin\"
+  blixard backup target set offsite --limit none")]
+    Set {
+        /// The name of the target.
+        #[arg(value_name = "TARGET")]
+        name: TargetName,
+        #[command(flatten)]
+        limit_flags: LimitFlags,
+        #[command(flatten)]
+        output: Output,
+    },
     /// List the targets, and the VMs that are backed up to each.
     #[command(after_help = "Examples:
   blixard backup target list")]
@@ -90,12 +108,19 @@ pub(in crate::commands) struct Add {
     #[arg(long, conflicts_with = "key_file")]
     no_encryption: bool,
     #[command(flatten)]
+    limit_flags: LimitFlags,
+    #[command(flatten)]
     output: Output,
 }
 
 pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
     match verb {
         Verb::Add(arguments) => add(client, arguments).await,
+        Verb::Set {
+            name,
+            limit_flags,
+            output,
+        } => set(client, &name, &limit_flags, output).await,
         Verb::List { output } => {
             let targets = listing::sorted(client.targets().await?, |target| target.name.as_str());
             TARGETS.list(&targets, output)
@@ -125,6 +150,31 @@ pub(super) async fn run(client: &Client, verb: Verb) -> anyhow::Result<()> {
             .await
         }
     }
+}
+
+async fn set(
+    client: &Client,
+    name: &TargetName,
+    flags: &LimitFlags,
+    output: Output,
+) -> anyhow::Result<()> {
+    if !flags.is_given() {
+        bail!(Failure::usage("there is nothing to change").next_step("give --limit or --hours"));
+    }
+    let mut targets = client.targets().await?.into_iter();
+    let Some(mut target) = targets.find(|target| target.name == *name) else {
+        bail!(TARGETS.missing(name.as_str()));
+    };
+    let before = limit_text(target.limit);
+    target.limit = flags.applied_to(target.limit)?;
+    client.limit_target(name, target.limit).await?;
+
+    flags.note_zone();
+    let text = format!(
+        "target {name}: limit: {before} -> {}\n",
+        limit_text(target.limit)
+    );
+    output.show(&target, |_| text, |_| vec![name])
 }
 
 async fn delete(
@@ -181,6 +231,7 @@ async fn add(client: &Client, arguments: Add) -> anyhow::Result<()> {
         location,
         access,
         no_encryption,
+        limit_flags,
         output,
     } = arguments;
     let mut target = access.target(&location)?;
@@ -194,6 +245,9 @@ async fn add(client: &Client, arguments: Add) -> anyhow::Result<()> {
     let has_key = targets
         .iter()
         .any(|known| known.name == name && known.location == target.location && known.is_encrypted);
+    let known = targets.iter().find(|known| known.name == name);
+    let present_limit = known.and_then(|known| known.limit);
+    let limit = limit_flags.applied_to(present_limit)?;
 
     let mut key_file = None;
     if !no_encryption {
@@ -218,6 +272,13 @@ async fn add(client: &Client, arguments: Add) -> anyhow::Result<()> {
         return Err(error.into());
     }
 
+    // A failure is reported last, because the user has to learn of the key file in any case.
+    let mut limited = Ok(());
+    if limit != present_limit {
+        limited = client.limit_target(&name, limit).await;
+        limit_flags.note_zone();
+    }
+
     let warnings = match client.probe_target(&name).await {
         Ok(probe) => probe.warnings,
         Err(error) => vec![format!("the target has not passed a test: {error}")],
@@ -237,7 +298,8 @@ async fn add(client: &Client, arguments: Add) -> anyhow::Result<()> {
     }
     let key_file = key_file.as_ref().map(|path| path.display().to_string());
     let answer = json!({ "added": name, "key_file": key_file, "warnings": warnings });
-    output.show(&answer, |_| text, |_| vec![&name])
+    output.show(&answer, |_| text, |_| vec![&name])?;
+    limited.with_context(|| format!("target {name} was added, but its limit was not set"))
 }
 
 fn is_refusal(error: &ClientError) -> bool {
@@ -258,13 +320,14 @@ const TARGETS: listing::Kind<TargetView> = listing::Kind {
 };
 
 fn table(targets: &[TargetView]) -> Table {
-    let mut table = Table::new(&["NAME", "LOCATION", "SERVER", "ENCRYPTED", "VMS"]);
+    let mut table = Table::new(&["NAME", "LOCATION", "SERVER", "ENCRYPTED", "VMS", "LIMIT"]);
     for TargetView {
         name,
         location,
         endpoint,
         is_encrypted,
         vms,
+        limit,
         ..
     } in targets
     {
@@ -274,6 +337,7 @@ fn table(targets: &[TargetView]) -> Table {
             &output::list(endpoint),
             &if *is_encrypted { "yes" } else { "no" },
             &output::list(vms),
+            &limit_text(*limit),
         ]);
     }
     table

@@ -10,7 +10,8 @@ use blixard_api::{
     BackupFilter, CreateBackup, Fault, JobView, ProbeView, TargetKeyView, TargetView,
 };
 use blixard_core::{
-    BackupTarget, Change, DataAccess, JobKind, PointId, Rejection, TargetName, Vm, VmName,
+    BackupTarget, Change, DataAccess, Hours, JobKind, PointId, Rejection, TargetLimit, TargetName,
+    Vm, VmName,
 };
 use blixard_repository::{Progress, Repository, Selection};
 use blixard_runtime::tasks;
@@ -33,7 +34,9 @@ pub(crate) async fn targets(
         for (name, target) in &state.points.targets {
             if check_target(state, &access, name).is_ok() {
                 let vms = access.listed_vms(state.vms_backed_up_to(name).map(|vm| &vm.name));
-                views.push(TargetView::new(name.clone(), target, vms));
+                let mut view = TargetView::new(name.clone(), target, vms);
+                view.limit = state.target_limit(name);
+                views.push(view);
             }
         }
         views
@@ -65,6 +68,31 @@ pub(crate) async fn add_target(
     };
     server.call_target(&name, move || prepare(&target)).await?;
     server.change(context, change).await?;
+    Ok(Json(()))
+}
+
+pub(crate) async fn set_limit(
+    State(server): State<Server>,
+    Path(name): Path<TargetName>,
+    Body(context, mut limit): Body<TargetLimit>,
+) -> Result<Json<()>, Fault> {
+    let hours = limit.hours.map(Hours::with_known_zone).transpose();
+    limit.hours = hours.map_err(|error| Fault::invalid_field("hours", error))?;
+    let limit = Some(limit);
+    server
+        .change(context, Change::LimitTarget { name, limit })
+        .await?;
+    Ok(Json(()))
+}
+
+pub(crate) async fn remove_limit(
+    State(server): State<Server>,
+    context: RequestContext,
+    Path(name): Path<TargetName>,
+) -> Result<Json<()>, Fault> {
+    server
+        .change(context, Change::LimitTarget { name, limit: None })
+        .await?;
     Ok(Json(()))
 }
 

@@ -47,6 +47,22 @@ pub(super) fn routes() -> Vec<Route> {
         ),
         route(
             Admin,
+            Method::PUT,
+            "/v1/targets/{target}/limit",
+            backup::set_limit,
+            "Limit the rate at which each node writes to a target.",
+            json::<()>,
+        ),
+        route(
+            Admin,
+            Method::DELETE,
+            "/v1/targets/{target}/limit",
+            backup::remove_limit,
+            "Remove the rate limit of a target.",
+            json::<()>,
+        ),
+        route(
+            Admin,
             Method::POST,
             "/v1/targets/{target}/probe",
             backup::probe_target,
