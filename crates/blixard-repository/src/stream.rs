@@ -7,7 +7,7 @@ use std::io;
 
 use blixard_disks::{CHUNK_BYTES, FirmwareFile, Piece};
 
-use crate::compression::{compress, decompress};
+use crate::compression::{compress, decompress, is_incompressible};
 use crate::damaged;
 
 const END: u8 = 0;
@@ -34,6 +34,9 @@ fn frame(kind: u8, number: u64, content: &[u8]) -> Vec<u8> {
 
 /// Returns a frame whose content is compressed, if that saves space.
 fn compressed(kind: u8, number: u64, content: &[u8]) -> Vec<u8> {
+    if is_incompressible(content) {
+        return frame(kind, number, content);
+    }
     match compress(content) {
         Ok(packed) if packed.len() < content.len() => frame(kind | COMPRESSED, number, &packed),
         _ => frame(kind, number, content),
