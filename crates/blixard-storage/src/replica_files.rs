@@ -612,7 +612,7 @@ impl ReplicaFiles {
 }
 
 /// Returns the pieces of the current disk. If a `Piece::Disk` ends them, the iterator stores that piece in `following`.
-pub(crate) fn content_until_next_disk<'a>(
+fn content_until_next_disk<'a>(
     next: &'a mut dyn FnMut() -> io::Result<Option<Piece>>,
     following: &'a mut Option<Piece>,
 ) -> impl Iterator<Item = io::Result<Piece>> {

@@ -1,7 +1,7 @@
 //! Reads an attached point: a backup from its target, and a snapshot from the node that has its VM at that moment.
 
 use std::fs::File;
-use std::io::{self, Cursor, Read, Seek, SeekFrom, Write};
+use std::io::{self, Cursor, Read, Seek, SeekFrom};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -274,8 +274,8 @@ pub(crate) async fn send_part(
     let link = context.peers.link(asker.peer, Progress::new(|| Ok(())));
     let mut outgoing = streams.rest(link);
     tasks::blocking(move || {
-        outgoing.write_all(&wire::counted(&content))?;
-        outgoing.flush()
+        outgoing.send_counted(content)?;
+        outgoing.finish()
     })
     .await?
 }

@@ -10,14 +10,17 @@ const BLOCK_BYTES: usize = 256 << 10;
 /// Level of zstd. A low one keeps up with a fast link.
 const LEVEL: i32 = 1;
 
-/// Copies a stream to its end.
-pub(super) fn pack(mut stream: impl Read, mut blocks: impl Write) -> io::Result<()> {
+/// Reads a stream to its end, and calls `send` with the frame of each block.
+pub(super) fn pack(
+    mut stream: impl Read,
+    mut send: impl FnMut(Vec<u8>) -> io::Result<()>,
+) -> io::Result<()> {
     let mut buffer = vec![0; BLOCK_BYTES];
     let mut compressor = zstd::bulk::Compressor::new(LEVEL)?;
     while let length @ 1.. = stream.read(&mut buffer)? {
-        blocks.write_all(&wire::counted(&compressor.compress(&buffer[..length])?))?;
+        send(compressor.compress(&buffer[..length])?)?;
     }
-    blocks.flush()
+    Ok(())
 }
 
 /// Decompresses blocks into the hypervisor until they end or one is damaged. Both count as success, because the
@@ -39,12 +42,17 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
+    fn blocks_of(stream: &[u8]) -> Vec<u8> {
+        let mut blocks = Vec::new();
+        pack(stream, |frame| blocks.write_all(&wire::counted(&frame))).unwrap();
+        blocks
+    }
+
     #[test]
     fn a_stream_arrives_up_to_a_block_that_is_too_large() {
         let stream = b"a page ".repeat(100_000);
-        let mut blocks = Vec::new();
+        let mut blocks = blocks_of(&stream);
         let mut arrived = Vec::new();
-        pack(&stream[..], &mut blocks).unwrap();
         assert!(blocks.len() < 1000);
         blocks.extend(wire::counted(
             &zstd::bulk::compress(&[1; BLOCK_BYTES + 1], LEVEL).unwrap(),

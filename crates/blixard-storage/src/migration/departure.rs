@@ -188,11 +188,12 @@ impl Departures {
             .context
             .peers
             .link(asker.peer, Progress::new(|| Ok(())));
-        let outgoing = streams.rest(link);
+        let mut outgoing = streams.rest(link);
         tasks::blocking(move || {
             // The closure owns the whole value, whose drop ends the stream.
             let stream = stream;
-            blocks::pack(&stream.0, outgoing)
+            blocks::pack(&stream.0, |frame| outgoing.send_counted(frame))?;
+            outgoing.finish()
         })
         .await?
     }

@@ -1,7 +1,6 @@
 //! Writes one point to a replica. A disk that has a point gets the new content by way of a journal. A disk without
 //! a point is written directly.
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::sync::Arc;
@@ -14,12 +13,13 @@ use blixard_core::copies::Overwrite;
 use blixard_core::steps::{PointInfo, ReplicaSource};
 use blixard_core::{DiskGroup, DiskId, GroupDisk, ImageId, PointId, Stamp, State};
 use blixard_hypervisor::{FirmwareFile, Piece, Place, StoredDisk};
-use blixard_repository::{Progress, stream};
+use blixard_repository::Progress;
+use blixard_repository::stream::Frame;
 use blixard_runtime::{clock, tasks};
 
 use crate::context::{Context, RESERVE_BYTES};
 use crate::failure::driver_error;
-use crate::replica_files::{Journal, JournalHead, content_until_next_disk, stamp_of};
+use crate::replica_files::{Journal, JournalHead, stamp_of};
 use crate::space::Space;
 use crate::wire::client::Session;
 use crate::wire::flow::Incoming;
@@ -359,6 +359,13 @@ fn write_directly(
     Ok(())
 }
 
+/// Writes a frame to the journal, and returns its piece. Fails for a malformed frame, so that no journal with such a
+/// frame is committed.
+fn write_checked(journal: &mut dyn Write, frame: Frame) -> io::Result<Piece> {
+    frame.write_to(journal)?;
+    frame.into_piece()
+}
+
 /// Writes the frames of a point. Returns the bytes by which the journal may let the files grow. Returns `None` if the
 /// source sends a whole disk in place of its changes: the caller must ask again, with hashes.
 fn write_frames(
@@ -368,35 +375,27 @@ fn write_frames(
     journal: &mut dyn Write,
     progress: &Progress,
 ) -> io::Result<Option<u64>> {
-    // Keeps the encoded bytes of the last frame, so that the journal stores them without encoding them again.
-    let frame = RefCell::new(Vec::new());
     let mut next = || {
-        let mut frame = frame.borrow_mut();
-        frame.clear();
         progress.advance(0)?;
-        stream::decode(&mut |buffer| {
-            incoming.read_exact(buffer)?;
-            frame.extend_from_slice(buffer);
-            Ok(())
-        })
+        Frame::read(&mut |buffer| incoming.read_exact(buffer))
     };
-    let mut piece = next()?;
+    let mut following = next()?;
     for _ in FirmwareFile::ALL {
-        let Some(Piece::Firmware(..)) = piece else {
+        let Some(frame) = following.take_if(|frame| frame.is_firmware()) else {
             break;
         };
-        journal.write_all(&frame.borrow())?;
-        piece = next()?;
+        write_checked(journal, frame)?;
+        following = next()?;
     }
 
     let mut growth_bytes = 0;
-    while let Some(head) = piece.take() {
+    while let Some(head) = following.take() {
         let Piece::Disk {
             volume,
             bytes,
             is_incremental,
             ..
-        } = head
+        } = head.clone().into_piece()?
         else {
             return Err(other_disks());
         };
@@ -406,29 +405,40 @@ fn write_frames(
             return Ok(None);
         }
 
-        // An empty part stands for a chunk that the replica has.
-        let content = content_until_next_disk(&mut next, &mut piece)
-            .filter(|piece| !matches!(piece, Ok(Piece::Part(_, content)) if content.is_empty()));
-        let mut content = content.inspect(|piece| {
-            let is_bulk = !is_incremental && matches!(piece, Ok(Piece::Data(..)));
-            if is_bulk && context.transfers.is_urgent() {
-                std::thread::sleep(YIELD_FOR);
+        let frames = std::iter::from_fn(|| {
+            while let Some(frame) = next().transpose() {
+                match &frame {
+                    Ok(disk) if disk.is_disk() => {
+                        following = frame.ok();
+                        break;
+                    }
+                    // An empty part stands for a chunk that the replica has.
+                    Ok(part) if part.is_empty_part() => continue,
+                    Ok(data)
+                        if data.is_data() && !is_incremental && context.transfers.is_urgent() =>
+                    {
+                        std::thread::sleep(YIELD_FOR);
+                    }
+                    _ => {}
+                }
+                return Some(frame);
             }
+            None
         });
         if !disk.has_point {
             disk.file.bytes = bytes;
+            let mut content = frames.fuse().map(|frame| frame?.into_piece());
             write_directly(context, &disk, &mut content)?;
             continue;
         }
 
-        journal.write_all(&frame.borrow())?;
+        head.write_to(journal)?;
         // The frames are compressed, so the size of the journal says nothing about that of its content.
         let mut content_bytes = 0;
-        for piece in content {
-            if let Piece::Data(_, data) | Piece::Part(_, data) = piece? {
+        for frame in frames {
+            if let Piece::Data(_, data) | Piece::Part(_, data) = write_checked(journal, frame?)? {
                 content_bytes += data.len() as u64;
             }
-            journal.write_all(&frame.borrow())?;
         }
         let unallocated_bytes = bytes.saturating_sub(context.files.allocated_bytes(&disk.file));
         growth_bytes += content_bytes.min(unallocated_bytes);

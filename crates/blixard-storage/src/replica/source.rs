@@ -1,7 +1,7 @@
 //! Sends points and snapshots of this node's VMs and volumes. Only a node that the state names for a replica gets data.
 
 use std::collections::BTreeMap;
-use std::io::{self, Write};
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -11,7 +11,8 @@ use blixard_consensus::runner::DiskLock;
 use blixard_core::steps::PointInfo;
 use blixard_core::{DiskGroup, DiskId, NodeId, PointLogin, State, VmId};
 use blixard_hypervisor::{GuestError, Launch, Piece, Place, StoredDisk, Tracking};
-use blixard_repository::{Object, Progress, stream};
+use blixard_repository::stream::{self, Frame};
+use blixard_repository::{Object, Progress};
 use blixard_runtime::{clock, tasks};
 
 use super::receivers::{Receivers, served_group};
@@ -66,10 +67,10 @@ pub(crate) async fn send_objects(
     tasks::blocking(move || {
         for object in objects {
             let stored = store.stored(object);
-            outgoing.write_all(&wire::answer(stored.as_ref().map(drop))?)?;
-            outgoing.write_all(&wire::counted(&stored?))?;
+            outgoing.send([wire::answer(stored.as_ref().map(drop))?])?;
+            outgoing.send_counted(stored?)?;
         }
-        outgoing.flush()
+        outgoing.finish()
     })
     .await?
 }
@@ -140,8 +141,8 @@ pub(crate) async fn send_point(
             if is_cut {
                 return read;
             }
-            outgoing.write_all(&stream::encode_end(&read))?;
-            outgoing.flush()
+            outgoing.send([stream::encode_end(&read)])?;
+            outgoing.finish()
         })
         .await
 }
@@ -266,7 +267,7 @@ fn read_point(
             }
             _ => piece,
         };
-        let written = outgoing.write_all(&stream::encode(&piece)?);
+        let written = outgoing.send(Frame::of(piece)?.into_parts());
         *is_cut |= written.is_err();
         written
     };

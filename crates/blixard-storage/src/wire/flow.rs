@@ -6,8 +6,8 @@
 //! The flow control window of one QUIC stream is too small to fill a long path with losses, and the transport does not
 //! support a larger window. So the bytes alternate between several streams, the channels.
 
-use std::collections::BTreeMap;
-use std::io::{self, Read, Write};
+use std::collections::{BTreeMap, VecDeque};
+use std::io::{self, Read};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -133,7 +133,7 @@ impl AnswerStreams {
     }
 }
 
-/// Rest of an answer, for a blocking writer. It is complete only after [`Write::flush`].
+/// Rest of an answer, for a blocking writer. It is complete only after [`Outgoing::finish`].
 pub(crate) struct Outgoing {
     link: Link,
     streams: BTreeMap<usize, SendStream>,
@@ -163,16 +163,31 @@ impl Outgoing {
             position: 0,
         }
     }
-}
 
-impl Drop for Outgoing {
-    fn drop(&mut self) {
-        self.channels.lock().remove(&self.grants.id().index());
+    /// Sends some parts, one after the other. QUIC keeps their buffers until the peer has them, and makes no copy.
+    pub(crate) fn send(&mut self, parts: impl IntoIterator<Item = Vec<u8>>) -> io::Result<()> {
+        let mut unsent = VecDeque::new();
+        for mut part in parts {
+            // The window limits only the bytes that are sent, and not the spare capacity of their buffers.
+            part.shrink_to_fit();
+            if !part.is_empty() {
+                unsent.push_back(Bytes::from(part));
+            }
+        }
+        while !unsent.is_empty() {
+            self.send_step(&mut unsent)?;
+        }
+        Ok(())
     }
-}
 
-impl Write for Outgoing {
-    fn write(&mut self, content: &[u8]) -> io::Result<usize> {
+    /// Sends bytes with their length.
+    pub(crate) fn send_counted(&mut self, content: Vec<u8>) -> io::Result<()> {
+        let length = (content.len() as u32).to_be_bytes();
+        self.send([length.into(), content])
+    }
+
+    /// Takes as many bytes from `unsent` as the present channel and the credit allow, and sends them.
+    fn send_step(&mut self, unsent: &mut VecDeque<Bytes>) -> io::Result<()> {
         let Self {
             link,
             streams,
@@ -196,19 +211,43 @@ impl Write for Outgoing {
                 };
             }
 
-            let content = &content[..content.len().min(room).min(*credit_bytes as usize)];
-            link.limits.admit(Direction::Up, link.peer, content.len() as u64).await;
-            streams.get_mut(&channel).expect("the channel has arrived").write_all(content).await.map_err(lost)?;
-            *credit_bytes -= content.len() as u64;
-            *position += content.len() as u64;
-            Ok(content.len())
+            let mut chunks = take_front(unsent, room.min(*credit_bytes as usize));
+            let length = chunks.iter().map(Bytes::len).sum::<usize>() as u64;
+            link.limits.admit(Direction::Up, link.peer, length).await;
+            let stream = streams.get_mut(&channel).expect("the channel has arrived");
+            stream.write_all_chunks(&mut chunks).await.map_err(lost)?;
+            *credit_bytes -= length;
+            *position += length;
+            Ok(())
         })?
     }
 
-    fn flush(&mut self) -> io::Result<()> {
+    /// Ends the answer.
+    pub(crate) fn finish(mut self) -> io::Result<()> {
         self.streams
             .values_mut()
             .try_for_each(|stream| stream.finish().map_err(lost))
+    }
+}
+
+/// Removes at most `bytes_max` bytes from the front of a queue.
+fn take_front(queue: &mut VecDeque<Bytes>, mut bytes_max: usize) -> Vec<Bytes> {
+    let mut taken = Vec::new();
+    while bytes_max > 0
+        && let Some(mut chunk) = queue.pop_front()
+    {
+        if chunk.len() > bytes_max {
+            queue.push_front(chunk.split_off(bytes_max));
+        }
+        bytes_max -= chunk.len();
+        taken.push(chunk);
+    }
+    taken
+}
+
+impl Drop for Outgoing {
+    fn drop(&mut self) {
+        self.channels.lock().remove(&self.grants.id().index());
     }
 }
 
