@@ -6,10 +6,12 @@
 //! The flow control window of one QUIC stream is too small to fill a long path with losses, and the transport does not
 //! support a larger window. So the bytes alternate between several streams, the channels.
 
+mod reassembly;
+
 use std::collections::{BTreeMap, VecDeque};
+use std::future::poll_fn;
 use std::io::{self, Read};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use blixard_blobs::{Direction, Limits};
@@ -17,13 +19,14 @@ use blixard_core::EndpointId;
 use blixard_repository::Progress;
 use blixard_runtime::tasks::{TaskGuard, spawn_tied};
 use blixard_transport::{Connection, RecvStream, SendStream};
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 
 use super::{Request, counted, lost};
+use reassembly::Reassembly;
 
 /// Bytes that may be sent before the first grant. They all take the stream of the request.
 const CREDIT_BYTES_FIRST: u64 = 256 << 10;
@@ -35,9 +38,11 @@ const WINDOW_BYTES_MAX: u64 = 8 << 20;
 const WINDOW_ROUND_TRIPS: u32 = 6;
 const WINDOW_TIME_MIN: Duration = Duration::from_millis(50);
 const CHANNELS: usize = 6;
-/// Consecutive bytes on one channel. This is also the largest write, and the number of bytes that the receiver reads
+/// Consecutive bytes on one channel. This is also the largest write, and the fewest bytes that the receiver reads
 /// before it sends the next grant.
 const STEP_BYTES: usize = 64 << 10;
+/// Grants for the bytes of one window. Each grant wakes several threads on both nodes.
+const GRANTS_PER_WINDOW: u64 = 16;
 /// Longest wait for a peer that makes no progress. It is limited because a guest's writes take extra space while its
 /// point is read.
 const STALL_TIMEOUT: Duration = Duration::from_secs(120);
@@ -251,45 +256,6 @@ impl Drop for Outgoing {
     }
 }
 
-/// Stream of an answer, of which a task reads all that arrives.
-struct Channel {
-    arrived: mpsc::UnboundedReceiver<io::Result<Bytes>>,
-    unread: Bytes,
-    _receiver: TaskGuard,
-}
-
-impl Channel {
-    /// `credit` counts the bytes that the sender may still send on all channels. It bounds the queue: more bytes are an
-    /// error.
-    fn new(link: &Link, mut recv: RecvStream, credit: Arc<AtomicU64>) -> Self {
-        let (queue, arrived) = mpsc::unbounded_channel();
-        let receive = async move {
-            let mut buffer = vec![0; STEP_BYTES];
-            loop {
-                let error = match recv.read(&mut buffer).await {
-                    Ok(None) => return,
-                    Ok(Some(length))
-                        if credit.fetch_sub(length as u64, Ordering::Relaxed) >= length as u64 =>
-                    {
-                        // The reader may have given up. A copy keeps a short read from holding the whole buffer.
-                        let _ = queue.send(Ok(Bytes::copy_from_slice(&buffer[..length])));
-                        continue;
-                    }
-                    Ok(Some(_)) => io::Error::other("the other node sends more than it may"),
-                    Err(error) => lost(error),
-                };
-                let _ = queue.send(Err(error));
-                return;
-            }
-        };
-        Self {
-            arrived,
-            unread: Bytes::new(),
-            _receiver: link.runtime.block_on(async { spawn_tied(receive) }),
-        }
-    }
-}
-
 /// Number of bytes that may be under way.
 struct Window {
     bytes: u64,
@@ -311,6 +277,11 @@ impl Window {
         }
     }
 
+    /// Returns the bytes to read before the next grant. The sender has the credit for all of them.
+    fn bytes_per_grant(&self) -> u64 {
+        (self.bytes / GRANTS_PER_WINDOW).max(STEP_BYTES as u64)
+    }
+
     /// Returns the bytes to grant after `read_bytes` were read. A grant is at most twice what was read, so the window
     /// at most doubles in a round trip. A large first grant would let a short answer bypass the rate limit.
     fn grant(&mut self, read_bytes: u64, now: Instant) -> u64 {
@@ -330,17 +301,18 @@ impl Window {
     }
 }
 
-/// Rest of an answer, for a blocking reader.
+/// Rest of an answer, for a blocking reader. A read that finds no bytes may wait for `CHECK_EVERY`, unless the bytes for
+/// its whole buffer arrive. So the buffer should not be longer than the message that is expected.
 pub(crate) struct Incoming {
     link: Link,
     connection: Connection,
     grants: SendStream,
-    channels: Vec<Channel>,
-    position: u64,
+    has_all_channels: bool,
+    arrived: Arc<Mutex<Reassembly<RecvStream>>>,
     /// Bytes that were read since the last grant.
     read_bytes: u64,
     window: Window,
-    credit_bytes: Arc<AtomicU64>,
+    _receiver: TaskGuard,
 }
 
 impl Incoming {
@@ -350,37 +322,44 @@ impl Incoming {
         grants: SendStream,
         recv: RecvStream,
     ) -> Self {
-        let credit_bytes = Arc::new(AtomicU64::new(CREDIT_BYTES_FIRST));
-        let channels = vec![Channel::new(&link, recv, credit_bytes.clone())];
-        let window = Window::new(link.round_trip, Instant::now());
+        let arrived = Arc::new(Mutex::new(Reassembly::new(recv)));
+        let shared = arrived.clone();
+        let receive = poll_fn(move |context| shared.lock().poll_channels(context));
         Self {
+            window: Window::new(link.round_trip, Instant::now()),
+            _receiver: link.runtime.block_on(async { spawn_tied(receive) }),
             link,
             connection,
             grants,
-            channels,
-            position: 0,
+            has_all_channels: false,
+            arrived,
             read_bytes: 0,
-            window,
-            credit_bytes,
         }
     }
 
-    /// Grants the sender further bytes. The first call also opens the other channels.
-    fn grant(&mut self) -> io::Result<()> {
-        for number in self.channels.len()..CHANNELS {
+    fn open_channels(&mut self) -> io::Result<()> {
+        for number in 1..CHANNELS {
             let request = counted(&serde_json::to_vec(&Request::Channel {
                 of: self.grants.id().index(),
                 number,
             })?);
             let (mut send, recv) = self.link.wait(self.connection.open_bi())?.map_err(lost)?;
             self.link.wait(send.write_all(&request))?.map_err(lost)?;
-            self.channels
-                .push(Channel::new(&self.link, recv, self.credit_bytes.clone()));
+            self.arrived.lock().add_channel(number, recv);
+        }
+        self.has_all_channels = true;
+        Ok(())
+    }
+
+    /// Grants the sender further bytes. The first call also opens the other channels.
+    fn grant(&mut self) -> io::Result<()> {
+        if !self.has_all_channels {
+            self.open_channels()?;
         }
 
         let read_bytes = std::mem::take(&mut self.read_bytes);
         let granted = self.window.grant(read_bytes, Instant::now());
-        self.credit_bytes.fetch_add(granted, Ordering::Relaxed);
+        self.arrived.lock().grant(granted);
         self.link.wait(async {
             self.link
                 .limits
@@ -394,31 +373,20 @@ impl Incoming {
 
 impl Read for Incoming {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        if self.read_bytes >= STEP_BYTES as u64 {
+        if buffer.is_empty() {
+            return Ok(0);
+        }
+        if self.read_bytes >= self.window.bytes_per_grant() {
             self.grant()?;
         }
-        let (channel, room) = channel_at(self.position);
-        let Channel {
-            arrived, unread, ..
-        } = &mut self.channels[channel];
-        if unread.is_empty() {
-            let next = match arrived.try_recv() {
-                Ok(next) => Some(next),
-                Err(_) => self.link.wait(arrived.recv())?,
-            };
-            let Some(next) = next else {
-                return Err(io::Error::other(
-                    "the other node has ended its answer early",
-                ));
-            };
-            *unread = next?;
-        }
 
-        let length = buffer.len().min(unread.len()).min(room);
-        unread.copy_to_slice(&mut buffer[..length]);
-        self.read_bytes += length as u64;
-        self.position += length as u64;
-        Ok(length)
+        let until_grant = self.window.bytes_per_grant() - self.read_bytes;
+        let wanted = buffer.len().min(until_grant as usize);
+        let take = poll_fn(|context| self.arrived.lock().poll_take(context, wanted));
+        let bytes = self.link.wait(take)??;
+        buffer[..bytes.len()].copy_from_slice(&bytes);
+        self.read_bytes += bytes.len() as u64;
+        Ok(bytes.len())
     }
 }
 
