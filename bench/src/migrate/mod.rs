@@ -137,6 +137,8 @@ fn measure(request: &Request, path: &Path, results: &mut Results) -> Result<()> 
         }
         let bound = if replicas > 0 {
             0.1
+        } else if is_lan && script == WRITE {
+            1.2
         } else if is_lan {
             1.3
         } else {

@@ -1,4 +1,5 @@
-//! Blocking client of the NBD protocol, for the exports of QEMU. It has one request in progress at a time.
+//! Blocking client of the NBD protocol, for the exports of QEMU. It waits for the reply to each read, but not for the
+//! reply to each write.
 //!
 //! The server may be under the control of a guest, so each length has a limit, and memory grows only with what arrives.
 
@@ -38,6 +39,10 @@ const REPLY_STATUS: u16 = 5;
 
 /// Longest read. QEMU cannot pause its guest while a reply waits, so each must fit into the buffer of the socket.
 const READ_BYTES_MAX: usize = 128 << 10;
+/// Most writes and flushes whose replies are outstanding. QEMU keeps the content of each write in memory.
+const UNCONFIRMED_MAX: usize = 8;
+/// Buffer for the socket of a writable export. With room for a whole write, QEMU takes that write in one go.
+const SEND_BUFFER_BYTES: usize = 1 << 20;
 /// Limits of the replies to one option or request.
 const REPLY_BYTES_MAX: usize = 8 << 20;
 const REPLY_PARTS_MAX: usize = 16;
@@ -66,6 +71,10 @@ pub(crate) struct Export<S = UnixStream> {
     pub(crate) bytes: u64,
     /// Numbers that the server has given to the contexts.
     context_ids: Vec<[u8; 4]>,
+    /// Number of writes and flushes whose replies are outstanding.
+    unconfirmed: usize,
+    /// End of the range of the last write.
+    written_until: u64,
 }
 
 impl Export {
@@ -82,6 +91,10 @@ impl Export {
         };
         stream.set_read_timeout(Some(timeout))?;
         stream.set_write_timeout(Some(timeout))?;
+        if is_writable {
+            // Linux reduces the size to the host's limit.
+            rustix::net::sockopt::set_socket_send_buffer_size(&stream, SEND_BUFFER_BYTES)?;
+        }
         Self::negotiate(stream, name, bitmap)
     }
 }
@@ -92,6 +105,8 @@ impl<S: Read + Write> Export<S> {
             stream: BufReader::new(stream),
             bytes: 0,
             context_ids: Vec::new(),
+            unconfirmed: 0,
+            written_until: 0,
         };
         if (&export.take()?, &export.take()?) != (SERVER_MAGIC, OPTION_MAGIC) {
             return Err(invalid("greeting"));
@@ -171,20 +186,47 @@ impl<S: Read + Write> Export<S> {
         Ok(content)
     }
 
+    /// Begins a write. A later write or flush reports its failure. The caller flushes before any other request.
     pub(crate) fn write(&mut self, start: u64, content: &[u8]) -> io::Result<()> {
-        self.send(WRITE, 0, start..start + content.len() as u64)?;
-        self.stream.get_mut().write_all(content)?;
-        self.receive_confirmation()
+        self.begin_write(WRITE, start..start + content.len() as u64)?;
+        self.stream.get_mut().write_all(content)
     }
 
+    /// Begins a write of zeros, like [`Self::write`].
     pub(crate) fn write_zeros(&mut self, range: Range<u64>) -> io::Result<()> {
-        self.send(WRITE_ZEROES, 0, range)?;
-        self.receive_confirmation()
+        self.begin_write(WRITE_ZEROES, range)
     }
 
+    fn begin_write(&mut self, kind: u16, range: Range<u64>) -> io::Result<()> {
+        // QEMU carries requests out in any order, so a write that may overlap an earlier one waits for all of them.
+        let may_overlap = range.start < self.written_until;
+        self.await_confirmations(if may_overlap { 0 } else { UNCONFIRMED_MAX - 1 })?;
+        self.written_until = range.end;
+        self.unconfirmed += 1;
+        self.send(kind, 0, range)
+    }
+
+    /// Begins to make all earlier writes durable. A later write or flush reports its failure.
+    pub(crate) fn begin_flush(&mut self) -> io::Result<()> {
+        // A flush covers only the writes that the server has confirmed.
+        self.await_confirmations(0)?;
+        self.unconfirmed += 1;
+        self.send(FLUSH, 0, 0..0)
+    }
+
+    /// Makes all earlier writes durable. Fails if any of them has failed.
     pub(crate) fn flush(&mut self) -> io::Result<()> {
-        self.send(FLUSH, 0, 0..0)?;
-        self.receive_confirmation()
+        self.begin_flush()?;
+        self.await_confirmations(0)
+    }
+
+    /// Receives replies until at most `remaining` are outstanding.
+    fn await_confirmations(&mut self, remaining: usize) -> io::Result<()> {
+        while self.unconfirmed > remaining {
+            self.receive(|_, _| Err(invalid("reply")))?;
+            self.unconfirmed -= 1;
+        }
+        Ok(())
     }
 
     /// Calls `each` with consecutive ranges that cover `range`, and with their values in a context.
@@ -303,10 +345,6 @@ impl<S: Read + Write> Export<S> {
         Err(invalid("reply"))
     }
 
-    fn receive_confirmation(&mut self) -> io::Result<()> {
-        self.receive(|_, _| Err(invalid("reply")))
-    }
-
     /// Reads a length, and that many bytes.
     fn payload(&mut self) -> io::Result<Vec<u8>> {
         let length = u32::from_be_bytes(self.take()?) as usize;
@@ -351,4 +389,86 @@ fn error_of(payload: &[u8]) -> io::Error {
         || invalid("error"),
         |code| io::Error::from_raw_os_error(i32::from_be_bytes(*code)),
     )
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    const ENOSPC: u32 = 28;
+
+    /// Server that replies only when the client waits. It logs `w` for a write, `f` for a flush and `.` for a reply.
+    #[derive(Default)]
+    struct Server {
+        log: String,
+        /// Number of the reply that reports a full disk, from 1 on.
+        failing_reply: usize,
+    }
+
+    impl Read for Server {
+        fn read(&mut self, mut buffer: &mut [u8]) -> io::Result<usize> {
+            self.log.push('.');
+            let is_failing = self.log.matches('.').count() == self.failing_reply;
+            let error = if is_failing { ENOSPC } else { 0 };
+            let reply = [SIMPLE_REPLY_MAGIC, error, 0, 0].map(u32::to_be_bytes);
+            buffer.write(reply.as_flattened())
+        }
+    }
+
+    impl Write for Server {
+        fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+            if bytes.starts_with(&REQUEST_MAGIC.to_be_bytes()) {
+                let is_flush = bytes[6..8] == FLUSH.to_be_bytes();
+                self.log.push(if is_flush { 'f' } else { 'w' });
+            }
+            Ok(bytes.len())
+        }
+
+        fn flush(&mut self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+
+    fn export_of(server: Server) -> Export<Server> {
+        Export {
+            stream: BufReader::new(server),
+            bytes: 1 << 20,
+            context_ids: Vec::new(),
+            unconfirmed: 0,
+            written_until: 0,
+        }
+    }
+
+    #[test]
+    fn writes_wait_only_at_their_limit_or_for_an_overlap_and_a_flush_waits_for_all() {
+        let mut export = export_of(Server::default());
+        for start in 0..10 {
+            export.write(start, &[1]).unwrap();
+        }
+        assert_eq!(export.stream.get_ref().log, "wwwwwwww.w.w");
+
+        let mut export = export_of(Server::default());
+        export.write(0, &[1; 8]).unwrap();
+        export.write_zeros(8..16).unwrap();
+        export.write(15, &[1; 8]).unwrap();
+        export.begin_flush().unwrap();
+        export.write(32, &[1; 8]).unwrap();
+        export.flush().unwrap();
+        assert_eq!(export.stream.get_ref().log, "ww..w.fw..f.");
+    }
+
+    #[test]
+    fn the_last_flush_fails_if_any_request_has_failed() {
+        for failing_reply in 1..=3 {
+            let mut export = export_of(Server {
+                failing_reply,
+                ..Server::default()
+            });
+            export.begin_flush().unwrap();
+            export.write(0, &[1]).unwrap();
+            let error = export.flush().unwrap_err();
+            assert_eq!(error.kind(), io::ErrorKind::StorageFull);
+        }
+    }
 }

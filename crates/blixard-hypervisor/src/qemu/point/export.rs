@@ -235,7 +235,8 @@ fn write_pieces(
     let mut cached_bytes = 0;
     loop {
         if flushed_at.elapsed() >= flush_every {
-            export.flush()?;
+            // This flush only keeps the progress of a long copy, so the copy does not wait for it.
+            export.begin_flush()?;
             flushed_at = Instant::now();
         }
         if cached_bytes >= WRITE_BACK_BYTES && write_back.try_send(()).is_ok() {
