@@ -26,6 +26,7 @@ use blixard_hypervisor::pools::has_entry;
 use blixard_hypervisor::{BaseDisk, FirmwareFile, Piece, Place, StoredDisk, VmDriver, stamp_file};
 use blixard_repository::stream;
 use blixard_runtime::private_file::write_private;
+use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -41,6 +42,8 @@ const RECORD_FILE: &str = "replica.json";
 const JOURNALS: &str = "journals";
 const READY: &str = "ready";
 const PARTIAL: &str = "partial";
+/// Bytes of a journal after which the host is asked to write them to its disk.
+const WRITE_BACK_BYTES: u64 = 8 << 20;
 
 /// Finds the image below the copy of a disk with a stamp. `Some(None)` is a copy without an image, such as that of a
 /// volume. `None` is a copy that is of no use any more.
@@ -87,9 +90,37 @@ pub(crate) fn stamp_of(stamps: &[Stamp], disk: DiskId) -> Option<&Stamp> {
 
 /// Journal that is being written. It is deleted unless it is committed.
 pub(crate) struct Journal {
-    pub(crate) file: BufWriter<File>,
+    file: BufWriter<File>,
     path: PathBuf,
     ready: PathBuf,
+    bytes: u64,
+    /// Position up to which the host was asked to write the file to its disk.
+    written_back_bytes: u64,
+}
+
+impl Write for Journal {
+    fn write(&mut self, content: &[u8]) -> io::Result<usize> {
+        let cached_bytes = self.bytes - self.written_back_bytes;
+        if cached_bytes >= WRITE_BACK_BYTES {
+            // At `DONTNEED`, Linux starts to write the dirty pages of the range. So the disk works while the rest of the
+            // point arrives, and the commit has little to wait for. Linux drops only clean pages, so the journal stays
+            // cached until it is applied. The call is only advice, and the commit reports a failed write.
+            let _ = posix_fadvise(
+                self.file.get_ref(),
+                self.written_back_bytes as i64,
+                cached_bytes as i64,
+                PosixFadviseAdvice::POSIX_FADV_DONTNEED,
+            );
+            self.written_back_bytes = self.bytes;
+        }
+        let length = self.file.write(content)?;
+        self.bytes += length as u64;
+        Ok(length)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.file.flush()
+    }
 }
 
 impl Journal {
@@ -450,10 +481,10 @@ impl ReplicaFiles {
             file: BufWriter::new(file),
             path,
             ready,
+            bytes: 0,
+            written_back_bytes: 0,
         };
-        journal
-            .file
-            .write_all(&counted(&serde_json::to_vec(head)?))?;
+        journal.write_all(&counted(&serde_json::to_vec(head)?))?;
         Ok(journal)
     }
 

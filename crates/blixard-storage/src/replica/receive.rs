@@ -169,7 +169,7 @@ fn receive_point(
 
     let mut journal = files.begin_journal(group.id, &head)?;
     let progress = &session.link.progress;
-    let written = write_frames(context, &mut incoming, disks, &mut journal.file, progress)?;
+    let written = write_frames(context, &mut incoming, disks, &mut journal, progress)?;
     Ok(written.map(|growth_bytes| Received {
         point,
         journal,
