@@ -40,6 +40,8 @@ use std::fmt::Display;
 use std::io;
 
 pub use codec::{key_in, new_key_file};
+#[doc(hidden)]
+pub use compression::is_incompressible;
 pub use copy::{Fetch, Object};
 pub use manifest::{ImageFile, PointManifest, Subject};
 pub use open_point::{OpenPoint, PointFile};
