@@ -189,15 +189,15 @@ mod tests {
         }
     }
 
-    /// An answer with all its channels, whose sender the test controls.
-    struct Answer {
+    /// All channels of an answer, whose sender the test controls.
+    struct TestChannels {
         content: Vec<u8>,
         senders: Vec<DuplexStream>,
         reassembly: Reassembly<DuplexStream>,
         wakes: Arc<WakeCount>,
     }
 
-    impl Answer {
+    impl TestChannels {
         fn new(granted_steps: u64) -> Self {
             let mut content = vec![0; 20 * STEP_BYTES];
             blake3::Hasher::new().finalize_xof().fill(&mut content);
@@ -256,52 +256,52 @@ mod tests {
 
     #[test]
     fn steps_that_overtake_each_other_are_read_in_order_up_to_the_end() {
-        let mut answer = Answer::new(20);
+        let mut channels = TestChannels::new(20);
         let mut taken = Vec::new();
         for step in [5, 11, 0, 7, 1, 2, 4, 9, 3, 10, 6, 8] {
-            answer.deliver(step, STEP_BYTES);
-            taken.extend(answer.take(5000).0);
+            channels.deliver(step, STEP_BYTES);
+            taken.extend(channels.take(5000).0);
         }
-        answer.deliver(12, 100);
-        answer.senders.clear();
-        answer.poll();
+        channels.deliver(12, 100);
+        channels.senders.clear();
+        channels.poll();
 
-        let (rest, error) = answer.take(5000);
+        let (rest, error) = channels.take(5000);
         taken.extend(rest);
-        assert!(taken == answer.content[..12 * STEP_BYTES + 100]);
+        assert!(taken == channels.content[..12 * STEP_BYTES + 100]);
         assert!(error.unwrap().contains("ended its answer early"));
     }
 
     #[test]
     fn the_reader_is_woken_once_for_all_that_it_wants_or_at_the_end() {
-        let mut answer = Answer::new(20);
-        assert_eq!(answer.take(6 * STEP_BYTES), (Vec::new(), None));
+        let mut channels = TestChannels::new(20);
+        assert_eq!(channels.take(6 * STEP_BYTES), (Vec::new(), None));
         for step in [0, 1, 2, 3, 5] {
-            answer.deliver(step, STEP_BYTES);
+            channels.deliver(step, STEP_BYTES);
         }
-        assert_eq!(answer.wakes(), 0);
-        answer.deliver(4, STEP_BYTES);
-        assert_eq!(answer.wakes(), 1);
+        assert_eq!(channels.wakes(), 0);
+        channels.deliver(4, STEP_BYTES);
+        assert_eq!(channels.wakes(), 1);
 
-        assert_eq!(answer.take(STEP_BYTES).0.len(), 6 * STEP_BYTES);
-        answer.deliver(6, 100);
-        assert_eq!(answer.wakes(), 1);
-        answer.senders.clear();
-        answer.poll();
-        assert_eq!(answer.wakes(), 2);
+        assert_eq!(channels.take(STEP_BYTES).0.len(), 6 * STEP_BYTES);
+        channels.deliver(6, 100);
+        assert_eq!(channels.wakes(), 1);
+        channels.senders.clear();
+        channels.poll();
+        assert_eq!(channels.wakes(), 2);
     }
 
     #[test]
     fn bytes_beyond_the_grant_are_neither_kept_nor_read() {
-        let mut answer = Answer::new(5);
+        let mut channels = TestChannels::new(5);
         for step in 0..20 {
-            answer.deliver(step, STEP_BYTES);
+            channels.deliver(step, STEP_BYTES);
         }
-        let kept_bytes: usize = answer.reassembly.steps.iter().map(BytesMut::len).sum();
+        let kept_bytes: usize = channels.reassembly.steps.iter().map(BytesMut::len).sum();
         assert!(kept_bytes < 6 * STEP_BYTES);
 
-        let (taken, error) = answer.take(STEP_BYTES);
-        assert!(taken == answer.content[..5 * STEP_BYTES]);
+        let (taken, error) = channels.take(STEP_BYTES);
+        assert!(taken == channels.content[..5 * STEP_BYTES]);
         assert!(error.unwrap().contains("more than it may"));
     }
 }
