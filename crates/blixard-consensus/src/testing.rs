@@ -56,16 +56,10 @@ async fn wait_until(mut holds: impl FnMut() -> bool) {
     );
 }
 
-async fn start(dir: &Path, transport: &Transport) -> Raft {
-    Raft::start(
-        dir,
-        NODE,
-        RaftConfig::default(),
-        transport.clone(),
-        Arc::default(),
-    )
-    .await
-    .unwrap()
+async fn start(dir: &Path, transport: &Transport, config: RaftConfig) -> Raft {
+    Raft::start(dir, NODE, config, transport.clone(), Arc::default())
+        .await
+        .unwrap()
 }
 
 fn open_log(dir: &Path) -> LogStore<Real> {
@@ -81,7 +75,7 @@ pub fn absent() -> EndpointId {
 /// A group of one node, which leads.
 pub async fn single_leader(dir: &Path, transport: &Transport) -> Raft {
     prepare(dir, false).unwrap();
-    let raft = start(dir, transport).await;
+    let raft = start(dir, transport, RaftConfig::default()).await;
     raft.create_group().await.unwrap();
     wait_until(|| raft.view().is_leader()).await;
     // The membership cannot change before the first one is committed.
@@ -143,6 +137,7 @@ pub async fn create_cluster(raft: &Raft, node: Node) -> ClusterId {
 }
 
 /// A group whose leader ended during a change of voters: the last entry of its log has both the old and the new ones.
+/// From feature level 5 on, its cluster has a feed.
 pub async fn leader_with_incomplete_voter_change(dir: &Path, transport: &Transport) -> Raft {
     let raft = single_leader(dir, transport).await;
     let member = openraft::BasicNode::new(transport.id());
@@ -169,7 +164,11 @@ pub async fn leader_with_incomplete_voter_change(dir: &Path, transport: &Transpo
     let held = log.held();
     drop(log);
     wait_until(|| held.strong_count() == 0).await;
-    let raft = start(dir, transport).await;
+    let config = RaftConfig {
+        direct_members: 0,
+        ..RaftConfig::default()
+    };
+    let raft = start(dir, transport, config).await;
     wait_until(|| raft.view().is_leader()).await;
     raft
 }

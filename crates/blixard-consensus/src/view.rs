@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use blixard_core::{EndpointId, Generation, NodeId, Role, RoundTrips, elections};
+use blixard_core::{
+    EndpointId, Generation, HEALTHY_WITHIN_MS, NodeId, Role, RoundTrips, elections,
+};
 use blixard_runtime::metrics::Metrics;
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Instant as _, RaftMetrics, ServerState};
@@ -21,6 +23,9 @@ use super::{ANSWER_TIMEOUT, network};
 
 /// Time limit for a live process to answer. It is connected, or was a moment ago.
 const PROCESS_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time within which all running members have answered a new leader that serves them itself. It spans many heartbeats
+/// on a LAN.
+const FIRST_ANSWERS: Duration = Duration::from_secs(1);
 
 /// The Raft group as this node knows it now.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -198,33 +203,42 @@ impl<E: Environment> Raft<E> {
     /// Returns the group as this node knows it now.
     pub fn view(&self) -> GroupView {
         let mut view = self.view_of_group();
+        let leads = self.named_leader() == Some(self.node);
         if let Some(members) = self.members_of_feed() {
-            self.add_fed_members(&mut view, &members);
+            view.learners.extend(members.difference(&view.voters));
+            let others = view.learners.iter().filter(|node| **node != self.node);
+            for node in others.filter(|_| leads) {
+                view.silent_ms.entry(*node).or_default();
+            }
+        }
+        if leads {
+            self.add_sightings(&mut view);
         }
         view
     }
 
-    /// Adds the members that are outside of the Raft group. A leader also adds what the feed has reported in its term.
-    fn add_fed_members(&self, view: &mut GroupView, members: &BTreeSet<NodeId>) {
-        view.learners.extend(members.difference(&view.voters));
-        if self.named_leader() != Some(self.node) {
-            return;
-        }
-        for node in view.learners.iter().filter(|node| **node != self.node) {
-            view.silent_ms.entry(*node).or_default();
-        }
+    /// Adds what the feed has reported to this leader. That still counts when the cluster has just become too small for
+    /// a feed: its members have not answered the leader itself yet.
+    fn add_sightings(&self, view: &mut GroupView) {
+        let (members, _) = self.machine.members();
         for (node, fed_ms, applied) in self.fed_members(view.term) {
             // A voter counts only if it answers the leader itself.
-            if !view.learners.contains(&node) {
+            if view.voters.contains(&node) || node == self.node || !members.contains(&node) {
                 continue;
             }
-            if let Some(silent_ms) = view.silent_ms.get_mut(&node)
-                && silent_ms.is_none_or(|direct_ms| fed_ms < direct_ms)
-            {
+            let silent_ms = view.silent_ms.entry(node).or_default();
+            if silent_ms.is_none_or(|direct_ms| fed_ms < direct_ms) {
                 *silent_ms = Some(fed_ms);
+                view.matched.insert(node, applied);
             }
-            let matched = view.matched.entry(node).or_default();
-            *matched = applied.max(*matched);
+        }
+    }
+
+    /// Returns the time within which all running members have answered a new leader.
+    pub(crate) fn first_answers(&self) -> Duration {
+        match self.members_of_feed() {
+            Some(_) => Duration::from_millis(HEALTHY_WITHIN_MS),
+            None => FIRST_ANSWERS,
         }
     }
 

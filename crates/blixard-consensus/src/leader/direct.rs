@@ -46,8 +46,12 @@ impl DirectLearners {
     pub(super) fn record(&mut self, candidate: Option<NodeId>, reach: &Reach, now: Instant) {
         self.first_members
             .get_or_insert_with(|| reach.fed_ms.keys().copied().collect());
-        self.unreached
-            .retain(|node, since| now < *since + UNREACHED_FOR && !reach.ready.contains(node));
+        self.unreached.retain(|node, _| !reach.ready.contains(node));
+        // A search that forgot its first candidates would never get to the last ones.
+        if candidate.is_none() {
+            self.unreached
+                .retain(|_, since| now < *since + UNREACHED_FOR);
+        }
 
         self.candidate = candidate.map(|node| match self.candidate {
             Some((awaited, since)) if awaited == node => (node, since),
@@ -162,6 +166,8 @@ mod tests {
         let given_up_at = begin + CANDIDATE_TIMEOUT;
         learners.record(Some(candidate), &added, given_up_at);
         assert!(!learners.may_vote(candidate));
+        learners.record(Some(NodeId(5)), &added, given_up_at + UNREACHED_FOR);
+        assert!(!learners.may_vote(candidate), "the search goes on");
         learners.record(None, &added, given_up_at + UNREACHED_FOR);
         assert!(learners.may_vote(candidate));
     }

@@ -24,14 +24,15 @@ pub(super) async fn adapt<E: Environment>(
     let candidate = step.as_ref().and_then(next_voter).filter(|_| has_feed);
     leader_term.direct.record(candidate, &reach, now);
 
-    if let Some(step) = step {
+    let awaits_candidate = candidate.is_some_and(|node| !reach.ready.contains(&node));
+    if let Some(step) = step.filter(|_| !awaits_candidate) {
         let is_possible = match &step {
             MembershipStep::AddLearners(_) => leader_term.may_add_learners(reach.direct.len(), now),
             // A member that only the feed has served needs no change of the group.
             MembershipStep::Remove(node) => {
                 view.voters.contains(node) || reach.direct.contains(node)
             }
-            _ => candidate.is_none_or(|node| reach.ready.contains(&node)),
+            _ => true,
         };
         if is_possible && raft_view(view, leader_term, now).is_confirmed(&step, planned_ago_ms) {
             return take_step(raft, view, step).await;

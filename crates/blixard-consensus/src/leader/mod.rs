@@ -43,21 +43,17 @@ const CAUGHT_UP_ENTRIES: u64 = 200;
 /// known then.
 const WRITES_MAX: usize = 100;
 
-/// Time for which a new leader waits for members that have not answered yet, before it places VMs without them. It
-/// spans many heartbeats on a LAN, so all running nodes have answered by then.
-const FIRST_ANSWERS_MS: u64 = 1000;
-
 /// Returns the nodes that may receive VMs, or `None` while a new leader still waits for answers. A node without an
 /// answer is excluded: after an election it is probably the lost leader, and a VM placed on a dead node stays there.
 fn schedulable_nodes(
     view: &GroupView,
     members: &BTreeSet<NodeId>,
-    leader_ms: u64,
+    is_new_leader: bool,
 ) -> Option<BTreeSet<NodeId>> {
     let awaits_answer = members
         .iter()
         .any(|node| *node != view.node && matches!(view.silent_ms.get(node), Some(None)));
-    if awaits_answer && leader_ms < FIRST_ANSWERS_MS {
+    if awaits_answer && is_new_leader {
         return None;
     }
     Some(view.heard_from(members, u64::MAX, HEALTHY_WITHIN_MS))
@@ -231,12 +227,14 @@ fn plan_round<E: Environment>(
     index: u64,
     view: &GroupView,
     leader_term: &mut LeaderTerm,
+    first_answers: Duration,
     now: Instant,
 ) -> RoundPlan {
     let leader_ms = leader_term.age_ms(now);
+    let is_new_leader = Duration::from_millis(leader_ms) < first_answers;
     let members: BTreeSet<NodeId> = state.nodes.keys().copied().collect();
     let raft_view = raft_view(view, leader_term, now);
-    let open = schedulable_nodes(view, &members, leader_ms);
+    let open = schedulable_nodes(view, &members, is_new_leader);
     let set_aside = state.nodes_set_aside(E::wall_clock());
     let present = view.heard_from(&members, leader_ms, COPY_LOST_AFTER_MS);
     let notes = state.plan_notes(&raft_view, view.term);
@@ -297,7 +295,9 @@ async fn run_round<E: Environment>(
         changes,
         mut notes,
         facts,
-    } = raft.read_with_index(|state, index| plan_round::<E>(state, index, view, leader_term, now));
+    } = raft.read_with_index(|state, index| {
+        plan_round::<E>(state, index, view, leader_term, raft.first_answers(), now)
+    });
     let planned_ago_ms = leader_term.note_step(step.as_ref(), now);
     let replication = leader_term
         .planner
@@ -367,23 +367,20 @@ mod tests {
     fn a_new_leader_schedules_no_vms_on_nodes_that_have_not_answered() {
         let (lost_one, members) = view([None, Some(20)]);
         assert_eq!(
-            schedulable_nodes(&lost_one, &members, 100),
+            schedulable_nodes(&lost_one, &members, true),
             None,
             "node 1 may only be slow to answer"
         );
         let open = BTreeSet::from([NodeId(2), NodeId(3)]);
         assert_eq!(
-            schedulable_nodes(&lost_one, &members, FIRST_ANSWERS_MS),
+            schedulable_nodes(&lost_one, &members, false),
             Some(open.clone())
         );
         let (fell_silent, members) = view([Some(HEALTHY_WITHIN_MS + 1), Some(20)]);
-        assert_eq!(
-            schedulable_nodes(&fell_silent, &members, 60_000),
-            Some(open)
-        );
+        assert_eq!(schedulable_nodes(&fell_silent, &members, false), Some(open));
         let (all_answered, members) = view([Some(40), Some(20)]);
         assert_eq!(
-            schedulable_nodes(&all_answered, &members, 100),
+            schedulable_nodes(&all_answered, &members, true),
             Some(members.clone()),
             "a new leader waits although all members have answered"
         );
@@ -465,6 +462,31 @@ mod tests {
             completed = tokio::time::timeout(Duration::from_secs(60), completed) => assert!(completed.is_ok()),
         }
         assert_eq!(raft.view().voters, BTreeSet::from([testing::NODE]));
+        raft.shutdown().await;
+        transport.close().await;
+    }
+    #[tokio::test]
+    async fn a_change_of_voters_is_completed_while_the_next_voter_is_awaited() {
+        use crate::testing;
+        let dir = tempfile::tempdir().unwrap();
+        let transport = testing::transport().await;
+        let raft =
+            testing::leader_with_incomplete_voter_change(&dir.path().join("raft"), &transport)
+                .await;
+        let node = testing::node(testing::NODE, transport.id(), "0.5.0");
+        testing::create_cluster(&raft, node).await;
+        while let Some(level) = raft.read(State::plan_level) {
+            let rise = testing::command(Change::RaiseLevel { level });
+            raft.propose(&rise).await.unwrap().unwrap();
+        }
+        let view = raft.view();
+        let now = Instant::now();
+        let mut leader_term = LeaderTerm::new(view.term, now);
+        let step = Some(MembershipStep::Promote(NodeId(2)));
+        group::adapt(&raft, &view, &mut leader_term, step, 0, now)
+            .await
+            .unwrap();
+        assert!(!raft.is_joint());
         raft.shutdown().await;
         transport.close().await;
     }

@@ -17,8 +17,6 @@ const RETRY_EVERY: Duration = Duration::from_secs(1);
 const ROUND_WAIT_MIN: Duration = Duration::from_millis(10);
 /// Shortest wait after a round in which no VM could fail over.
 const STRANDED_WAIT: Duration = Duration::from_millis(500);
-/// Time in which all running nodes have answered a new leader.
-const FIRST_ANSWERS: Duration = Duration::from_secs(1);
 /// Questions to replicas, and writes, that are under way at once.
 const AT_ONCE_MAX: usize = 100;
 /// Time for which a failed pool may return before its VMs leave.
@@ -141,7 +139,7 @@ where
     if !view.is_leader()
         || !raft
             .detector
-            .leads_longer_than(view.term, FIRST_ANSWERS, E::now())
+            .leads_longer_than(view.term, raft.first_answers(), E::now())
     {
         return false;
     }

@@ -21,6 +21,8 @@ use blixard_transport::{PeerAddress, Registry, Transport};
 
 /// Number of non-voting members that receive a hello in one round.
 const HELLO_OTHERS: usize = 5;
+/// A member of a large cluster that gets the log in time greets the voters only in one of this many rounds.
+const HELLO_VOTERS_EVERY: usize = 10;
 /// Interval at which a node with a leader checks that it is still in contact.
 const CONTACT_EVERY: Duration = Duration::from_secs(10);
 /// Time in which changes of the state are collected, to handle them together. Few of them affect the list of members.
@@ -112,7 +114,12 @@ impl ThisNode {
         saved: &[Member],
         silent: &BTreeSet<NodeId>,
     ) -> Vec<PeerAddress> {
-        let voters = self.raft.view().voters;
+        let mut voters = self.raft.view().voters;
+        // Each answer lists all members, so the hellos of a large cluster would fill the uplinks of its voters. The
+        // member's source takes their place.
+        if self.raft.is_fed_in_time() && !round.is_multiple_of(HELLO_VOTERS_EVERY) {
+            voters = BTreeSet::from_iter(self.raft.log_source());
+        }
         let mut members = join::members(&self.raft);
         let listed: BTreeSet<EndpointId> = members
             .iter()
@@ -130,7 +137,8 @@ impl ThisNode {
         let (voters, others): (Vec<_>, Vec<_>) = members
             .into_iter()
             .partition(|member| voters.contains(&member.id));
-        let start = (round * HELLO_OTHERS)
+        // Members that began together greet different ones.
+        let start = (round * HELLO_OTHERS + self.record.id.0 as usize % others.len().max(1))
             .checked_rem(others.len())
             .unwrap_or(0);
         let some = others
