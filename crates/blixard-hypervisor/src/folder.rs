@@ -35,6 +35,8 @@ pub(crate) const CONTROL_SOCKET: &str = "control.sock";
 pub(crate) const CONSOLE_SOCKET: &str = "console.sock";
 pub(crate) const MONITOR_SOCKET: &str = "monitor.sock";
 pub(crate) const AGENT_SOCKET: &str = "agent.sock";
+/// Socket of the monitor on which a node only waits for events.
+pub(crate) const EVENTS_SOCKET: &str = "events.sock";
 pub(crate) const MACHINE_FILE: &str = "machine.json";
 /// Empty file that exists while the guest's file systems may be frozen.
 pub(crate) const FROZEN_FILE: &str = "frozen";
@@ -341,6 +343,7 @@ impl Folder {
             CONSOLE_SOCKET,
             MONITOR_SOCKET,
             AGENT_SOCKET,
+            EVENTS_SOCKET,
             GUARD_STDERR_FILE,
             DEPARTURE_FILE,
             ARRIVAL_FILE,

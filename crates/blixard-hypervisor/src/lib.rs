@@ -27,6 +27,7 @@
 //!   │                │  └─ two monitors and the serial console: private socket pairs
 //!   ├─ control.sock ─┤     one JSON request per line: stop, kill, settle, enforce, release, hold, suspend
 //!   ├─ console.sock ─┘     raw bytes, several viewers
+//!   ├─ events.sock ──> qemu                      announces the next write of an idle guest with replicas
 //!   └─ monitor.sock, agent.sock ──> qemu         tunnels and live changes; the agent in the guest
 //! ```
 //!
@@ -52,7 +53,7 @@
 //! | `seed.img` | driver | cloud-init's NoCloud seed |
 //! | `console-<position>.log` | guard | the console log, two files of 2 MiB at most |
 //! | `control.sock`, `console.sock` | guard | its listening sockets |
-//! | `monitor.sock`, `agent.sock` | guard | listening sockets that it passes to the hypervisor |
+//! | `monitor.sock`, `agent.sock`, `events.sock` | guard | listening sockets that it passes to the hypervisor |
 //! | `uefi-vars.fd` | driver, then the guest | variables of the UEFI firmware |
 //! | `tpm-state` | guard | the state of the TPM; `tpm/` has the working copy of a run |
 //! | `point`, `point.sock`, `frozen` | driver | nothing; they exist while a point is read, and while the guest may be frozen for it |

@@ -56,6 +56,13 @@ pub trait DiskControl {
     /// Returns `None` if that is unknown, as when the hypervisor has no dirty bitmap for that point.
     fn changed_bytes(&self, vm: &str, receiver: &str, mark: &str) -> Option<u64>;
 
+    /// Returns true if a running guest has completed no write since the replica's point named `mark`. It does not wait
+    /// for the hypervisor, and returns false in any doubt. Only a point without changes lets a driver know this.
+    #[doc(hidden)]
+    fn is_unchanged(&self, _vm: &str, _receiver: &str, _mark: &str) -> bool {
+        false
+    }
+
     /// Moves a disk to another pool, also while a guest uses it. No point of that guest can be read meanwhile. After an
     /// error or a crash, the disk is complete in one of the two pools.
     #[doc(hidden)]

@@ -68,8 +68,8 @@ pub(super) struct CommandLine {
 }
 
 /// Returns QEMU's arguments and the files that it inherits. Its monitor is on descriptor 0 and its serial console on
-/// descriptor 1; both are sockets. The listening sockets of the second monitor and of the guest agent follow the files,
-/// and then the socket of the third monitor.
+/// descriptor 1; both are sockets. The listening sockets of the second monitor, of the guest agent and of the monitor
+/// for events follow the files, and then the socket of the third monitor.
 pub(super) fn command_line(machine: &Machine, backends: Backends<'_>) -> CommandLine {
     let drives = Drives {
         uses_io_uring: backends.uses_io_uring,
@@ -418,14 +418,15 @@ impl Builder<'_> {
         }
 
         let first_socket_fd = FIRST_FILE_FD as usize + accesses.len();
-        for (fd, chardev) in (first_socket_fd..).zip(["monitor1", AGENT_CHARDEV]) {
+        for (fd, chardev) in (first_socket_fd..).zip(["monitor1", AGENT_CHARDEV, "events0"]) {
             self.option(
                 "chardev",
                 format!("socket,id={chardev},fd={fd},server=on,wait=off"),
             );
         }
         self.option("qmp", "chardev:monitor1");
-        let fd = first_socket_fd + 2;
+        self.option("qmp", "chardev:events0");
+        let fd = first_socket_fd + 3;
         self.option("chardev", format!("socket,id=monitor2,fd={fd}"));
         self.option("qmp", "chardev:monitor2");
 

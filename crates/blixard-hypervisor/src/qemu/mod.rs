@@ -147,6 +147,7 @@ pub struct QemuDriver {
     known: KnownGuests,
     /// Points of running guests that are being read.
     point_slots: point::Slots,
+    write_watches: point::WriteWatches,
     /// A launch holds the lock until its QEMU has the devices, so that they do not go back to the host meanwhile.
     vfio: Mutex<Vfio>,
 }
@@ -176,6 +177,7 @@ impl QemuDriver {
             watch: GuardWatch::new()?,
             known: KnownGuests::new(),
             point_slots: point::Slots::default(),
+            write_watches: point::WriteWatches::default(),
         })
     }
 
@@ -378,6 +380,7 @@ impl RunControl for QemuDriver {
             source,
         })?;
         self.watch.keep_only(&vms);
+        self.write_watches.close_ended();
         Ok(vms.iter().filter_map(|vm| self.find(vm)).collect())
     }
 
@@ -608,6 +611,13 @@ impl DiskControl for QemuDriver {
         let folder = self.running(vm).ok()?;
         let mut monitor = crate::sessions::monitor(&folder).ok()?;
         point::bitmaps::marked_bytes(&mut monitor, receiver, mark)
+    }
+
+    fn is_unchanged(&self, vm: &str, receiver: &str, mark: &str) -> bool {
+        match self.root.folder(vm) {
+            Some(folder) => self.write_watches.is_unchanged(&folder, receiver, mark),
+            None => false,
+        }
     }
 
     fn move_disk(&self, request: &DiskMove, progress: MoveProgress<'_>) -> Result<(), GuestError> {

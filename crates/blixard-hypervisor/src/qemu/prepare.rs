@@ -12,7 +12,9 @@ use super::point::stopped::grow_to;
 use super::{AcceleratorChoice, QemuDriver, uefi};
 use crate::GuestDescription;
 use crate::driver::{LaunchError, step_failed};
-use crate::folder::{AGENT_SOCKET, DISK_FILE, Folder, MONITOR_SOCKET, Origin, Plan, SEED_FILE};
+use crate::folder::{
+    AGENT_SOCKET, DISK_FILE, EVENTS_SOCKET, Folder, MONITOR_SOCKET, Origin, Plan, SEED_FILE,
+};
 use crate::host::{self, cgroup};
 use crate::launch::{DISKS_MAX, Disk, Launch};
 use crate::observed::Accelerator;
@@ -146,7 +148,9 @@ impl QemuDriver {
             program,
             argv: command_line.argv,
             files: command_line.files,
-            sockets: [MONITOR_SOCKET, AGENT_SOCKET].map(str::to_owned).into(),
+            sockets: [MONITOR_SOCKET, AGENT_SOCKET, EVENTS_SOCKET]
+                .map(str::to_owned)
+                .into(),
             settling: command_line.settling,
             accelerator: machine.accelerator,
             group: cgroup::create(

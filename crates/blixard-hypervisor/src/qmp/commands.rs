@@ -67,6 +67,8 @@ commands! {
     JobDismiss "job-dismiss" { id: &'static str } -> IgnoredAny;
     QueryNamedBlockNodes "query-named-block-nodes" { flat: bool } -> Vec<NamedNode>;
     BlockDirtyBitmapRemove "block-dirty-bitmap-remove" { node: String, name: String } -> IgnoredAny;
+    /// Asks for one event before the next write to a node that ends beyond this number of bytes.
+    BlockSetWriteThreshold "block-set-write-threshold" { node_name: String, write_threshold: u64 } -> IgnoredAny;
 
     NbdServerStart "nbd-server-start" { addr: ServerAddress } -> IgnoredAny;
     /// Removes the server with all its exports.

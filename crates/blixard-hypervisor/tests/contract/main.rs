@@ -12,6 +12,7 @@ mod bench;
 mod host;
 mod lazy;
 mod leftover;
+mod idle_guests;
 mod live;
 mod points;
 mod qemu;

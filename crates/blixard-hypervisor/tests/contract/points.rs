@@ -14,6 +14,7 @@ use crate::Case;
 use crate::bench::{
     Bench, QemuBench, READY, await_log, eventually, raw_image, state, with_empty_disk,
 };
+use crate::idle_guests::every_kind_of_write_is_announced;
 use crate::qemu::type_line;
 
 const KIB: usize = 1 << 10;
@@ -544,10 +545,18 @@ fn overlap_and_have_the_volumes(bench: &QemuBench) {
     let (mut last, _) = read_for_replica(bench, &driver, &launch, 7);
     let volume = unchanged_disk(launch.volumes.first(), 2 * MIB);
     assert_eq!(last.pop(), Some(volume));
+    read_for_replica(bench, &driver, &launch, 8);
+    assert!(
+        !driver.is_unchanged(&launch.vm, "replica2", "8"),
+        "the guest may get the volume back"
+    );
+
+    launch.volumes.clear();
+    every_kind_of_write_is_announced(bench, &driver, &launch);
 }
 
 /// Reads the point of a replica that has the one before. Returns its pieces, and true if QEMU has kept and exported it.
-fn read_for_replica(
+pub(crate) fn read_for_replica(
     bench: &QemuBench,
     driver: &dyn VmDriver,
     launch: &Launch,
@@ -599,14 +608,20 @@ fn an_idle_guest_needs_no_export(bench: &QemuBench, guest: &mut Guest<'_>) {
     let has_record = |mark| driver.changed_bytes(&launch.vm, "replica2", mark).is_some();
     assert_eq!(["1", "2", "3"].map(has_record), [false, true, true]);
 
+    let is_unchanged = |mark| driver.is_unchanged(&launch.vm, "replica2", mark);
+    assert_eq!(["2", "3"].map(is_unchanged), [false, true]);
+
     guest.fill(512, 4, b'e');
+    assert!(!is_unchanged("3"));
     let written = Piece::Part(512 * KIB as u64, vec![b'e'; 4 * KIB]);
     assert_eq!(read(4).0[1], written);
     assert_eq!(read(5), nothing);
+    assert_eq!(["3", "4", "5"].map(is_unchanged), [false, false, true]);
 
     let line = "load-volumes; until [ -b /dev/sda ]; do sleep 0.1; done; \
         dd if=/dev/zero of=/dev/sda bs=4k count=1 conv=fsync; echo ':'zeroed.";
     type_line(driver, &launch.vm, line, ":zeroed.");
+    assert!(!is_unchanged("5"));
     assert_eq!(read(6).0.pop(), Some(Piece::Part(0, vec![0; 4 * KIB])));
 }
 
@@ -661,7 +676,7 @@ fn a_stuck_point_blocks_no_later_one(bench: &QemuBench, driver: &dyn VmDriver, l
     let slow = driver.read_point(launch, None, &mut |_| {
         if std::mem::take(&mut is_first_piece) {
             read(driver, launch, || {
-                command_monitor(bench, launch, hold_node, "held")
+                command_monitor(bench, launch, hold_node, "held");
             });
             read(driver, launch, || ());
         }
@@ -670,8 +685,13 @@ fn a_stuck_point_blocks_no_later_one(bench: &QemuBench, driver: &dyn VmDriver, l
     assert!(slow.is_err(), "the slow point has lost its job unnoticed");
 }
 
-/// Sends a command to QEMU, and waits for a line that has a text.
-pub(crate) fn command_monitor(bench: &QemuBench, launch: &Launch, command: &str, awaited: &str) {
+/// Sends a command to QEMU, and returns the first line that has a text.
+pub(crate) fn command_monitor(
+    bench: &QemuBench,
+    launch: &Launch,
+    command: &str,
+    awaited: &str,
+) -> String {
     use std::io::{BufRead, Write};
     use std::os::fd::AsRawFd;
 
@@ -687,7 +707,7 @@ pub(crate) fn command_monitor(bench: &QemuBench, launch: &Launch, command: &str,
         .lines()
         .find(|line| line.as_ref().unwrap().contains(awaited))
         .unwrap()
-        .unwrap();
+        .unwrap()
 }
 
 fn spares_a_guest_with_an_io_thread(bench: &QemuBench) {

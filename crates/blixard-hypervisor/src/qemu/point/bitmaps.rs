@@ -60,17 +60,14 @@ pub(super) fn plan(
     Ok(actions)
 }
 
-/// Begins the bitmaps of a new point, if no disk has changed since the receiver's point. Returns false if a disk has
-/// changed; a later [`plan`] then removes any bitmap that this function has added.
-pub(super) fn renew_if_unchanged(
+/// Begins the bitmaps of a new point, for disks that [`are_unchanged`]. Returns false if a disk has changed meanwhile; a
+/// later [`plan`] then removes the new bitmaps.
+pub(super) fn renew(
     monitor: &mut Session,
     nodes: &[NamedNode],
     sources: &[Source],
     tracking: &Tracking,
 ) -> io::Result<bool> {
-    if !are_unchanged(nodes, sources, tracking) {
-        return Ok(false);
-    }
     remove_obsolete(monitor, nodes, sources, tracking)?;
     let actions = Vec::from_iter(sources.iter().map(|source| add_record(source, tracking)));
     monitor.execute(&Transaction { actions })?;
@@ -82,7 +79,7 @@ pub(super) fn renew_if_unchanged(
 }
 
 /// Returns true if each disk has a usable bitmap of the receiver's point, and that bitmap is empty.
-fn are_unchanged(nodes: &[NamedNode], sources: &[Source], tracking: &Tracking) -> bool {
+pub(super) fn are_unchanged(nodes: &[NamedNode], sources: &[Source], tracking: &Tracking) -> bool {
     sources.iter().all(|source| {
         let old = old_name(source, tracking);
         let own = nodes.iter().filter(|node| node.node_name == source.node);
@@ -270,7 +267,9 @@ mod tests {
         };
         let mut tracking = Tracking::new("replica", "new".to_owned());
         tracking.since.insert(None, "old".to_owned());
-        renew_if_unchanged(&mut monitor, &nodes, &[source], &tracking).unwrap()
+        let sources = [source];
+        are_unchanged(&nodes, &sources, &tracking)
+            && renew(&mut monitor, &nodes, &sources, &tracking).unwrap()
     }
 
     #[test]

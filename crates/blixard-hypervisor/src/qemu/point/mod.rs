@@ -4,6 +4,7 @@
 //! running.rs   the guest's QEMU keeps the old content of what the guest overwrites in scratch files
 //! stopped.rs   a QEMU without a machine and without privileges opens a disk
 //! bitmaps.rs   either records what is written after a point
+//! writes.rs    learns of the first write of an idle guest
 //! export.rs    connects to either, and finds the content that differs from the image or from an earlier point
 //! replace.rs   gives a stopped VM other disks: those of a point, or its replicas
 //! ```
@@ -13,6 +14,7 @@ mod export;
 mod replace;
 pub(super) mod running;
 pub(super) mod stopped;
+mod writes;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -29,6 +31,7 @@ use crate::launch::{Launch, Volume};
 use crate::point::{CHUNK_BYTES, FirmwareFile, GuestActivity, Piece, Place, StoredDisk, Tracking};
 use crate::qmp::block::POINT_SLOTS;
 use crate::spec::BaseDisk;
+pub(super) use writes::WriteWatches;
 
 /// Time for which the point of a replica waits for the lock of a VM or disk. Other work may hold that lock for hours,
 /// and the caller can be interrupted only between two calls.
@@ -134,7 +137,10 @@ impl QemuDriver {
             disks.push(running::GuestDisk::volume(volume, &volumes));
         }
         let slot = self.point_slots.take(&launch.vm)?;
-        let taken = running::take(&folder, slot, &disks, tracking);
+        // No watch sees the writes to a volume that the guest gets later.
+        let has_all_volumes = plugged.len() == launch.volumes.len();
+        let watches = has_all_volumes.then_some(&self.write_watches);
+        let taken = running::take(&folder, slot, &disks, tracking, watches);
         // A request to stop the guest must not wait for the point.
         drop(locked);
 

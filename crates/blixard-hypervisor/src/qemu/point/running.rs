@@ -16,7 +16,7 @@ use std::time::Duration;
 use super::super::argv::{IO_THREAD, VARIABLES_NODE};
 use super::super::machine::{Machine, PluggedVolume};
 use super::super::nodes::DiskNode;
-use super::{Sink, Source, bitmaps, export, firmware_in_file, firmware_piece};
+use super::{Sink, Source, WriteWatches, bitmaps, export, firmware_in_file, firmware_piece};
 use crate::driver::GuestError;
 use crate::folder::{DISK_FILE, FROZEN_FILE, Folder, MEMORY_FILE, POINT_FILE, POINT_SOCKET};
 use crate::nbd::Export;
@@ -192,6 +192,7 @@ pub(super) fn take(
     slot: usize,
     disks: &[GuestDisk<'_>],
     tracking: Option<&Tracking>,
+    watches: Option<&WriteWatches>,
 ) -> Result<TakenPoint, GuestError> {
     let guard = folder.guard().map_err(io::Error::other)?;
     if guard.is_some_and(|guard| guard.lazy) {
@@ -221,7 +222,8 @@ pub(super) fn take(
 
     if let Some(tracking) = tracking
         && tracking.is_replica
-        && let Some(pieces) = take_unchanged(&mut session, folder, &nodes, &sources, tracking)?
+        && let Some(pieces) =
+            take_unchanged(&mut session, folder, &nodes, &sources, tracking, watches)?
     {
         return Ok(TakenPoint::Unchanged(pieces));
     }
@@ -235,24 +237,43 @@ pub(super) fn take(
     keep(folder, slot, disks, sources, variables_bytes, tracking).map(TakenPoint::Kept)
 }
 
-/// Returns all pieces of a new point if no disk has changed since the receiver's point, and `None` otherwise.
+/// Returns all pieces of a new point if no disk has changed since the receiver's point, and `None` otherwise. One
+/// of `watches` then waits for the guest's next write.
 fn take_unchanged(
     monitor: &mut Session,
     folder: &Folder,
     nodes: &[NamedNode],
     sources: &[Source],
     tracking: &Tracking,
+    watches: Option<&WriteWatches>,
 ) -> io::Result<Option<Vec<Piece>>> {
+    if !bitmaps::are_unchanged(nodes, sources, tracking) {
+        return Ok(None);
+    }
+
+    // The watch begins before the instant of the point, so each write is either in the old bitmap or announced.
+    let mut written = Vec::from_iter(sources.iter().map(|source| source.node.as_str()));
+    if nodes.iter().any(|node| node.node_name == VARIABLES_NODE) {
+        written.push(VARIABLES_NODE);
+    }
+    // Without a watch, the point is still valid, and the replica asks for the next one.
+    let watch = watches.and_then(|watches| watches.arm(folder, monitor, &written).ok());
+
     let variables = firmware_of(folder, sources, FirmwareFile::Variables)?;
     // QEMU writes the variables in place. If they are the same before and after the instant, they belong to the point.
-    if !bitmaps::renew_if_unchanged(monitor, nodes, sources, tracking)?
+    if !bitmaps::renew(monitor, nodes, sources, tracking)?
         || firmware_of(folder, sources, FirmwareFile::Variables)? != variables
     {
         return Ok(None);
     }
 
+    let tpm = firmware_of(folder, sources, FirmwareFile::Tpm)?;
+    if let Some(watch) = watch {
+        watch.add_point(tracking, tpm.clone());
+    }
+
     let mut pieces = Vec::from_iter(variables);
-    pieces.extend(firmware_of(folder, sources, FirmwareFile::Tpm)?);
+    pieces.extend(tpm);
     pieces.extend(sources.iter().map(|source| Piece::Disk {
         volume: source.volume.clone(),
         bytes: source.bytes,
