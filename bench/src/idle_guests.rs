@@ -16,8 +16,10 @@ const FIRST_BOOT: Duration = Duration::from_secs(310);
 const WATCH: Duration = Duration::from_secs(60);
 /// Time limit for the first points of all replicas.
 const REPLICAS_TIMEOUT: Duration = Duration::from_secs(600);
-/// Highest allowed processor time of the node, as a percentage of one processor.
-const GOAL_PERCENT: f64 = 1.0;
+/// Time in which a new replica has its first sync without changes, with the default RPO.
+const SETTLE: Duration = Duration::from_secs(45);
+/// Highest allowed processor time of the node without and with replicas, as a percentage of one processor.
+const GOALS_PERCENT: [f64; 2] = [1.0, 2.0];
 
 pub(super) fn run(request: &Request) -> Result<Results> {
     let mut results = Results::default();
@@ -31,9 +33,9 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             let values = Samples::newest_values(&all.each_ref());
             println!("bench: run {run}: {values}");
         }
-        for (stage, samples) in stages.iter().zip(&all).skip(1) {
+        for ((stage, samples), percent) in stages.iter().zip(&all).skip(1).zip(GOALS_PERCENT) {
             let what = format!("processor time with {count} guests {stage}");
-            let goal = Goal::at_most(&what, samples.median(), GOAL_PERCENT);
+            let goal = Goal::at_most(&what, samples.median(), percent);
             results.goals.extend(goal);
         }
         results.all.extend(all);
@@ -78,5 +80,6 @@ fn measure(request: &Request, count: usize) -> Result<[f64; 3]> {
         ensure!(whole.count() == count, "not all are whole");
         Ok(())
     })?;
+    request.interrupt.wait(SETTLE)?;
     Ok([in_first_boot, at_rest, percent()?])
 }

@@ -26,6 +26,7 @@ use blixard_transport::Transport;
 use tokio::runtime::Handle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::confirmations::Confirmations;
 use crate::failure::driver_error;
 use crate::replica_files::ReplicaFiles;
 use crate::space::Space;
@@ -100,6 +101,7 @@ pub(crate) struct Context {
     pub(crate) driver: Arc<dyn VmDriver>,
     pub(crate) vms: PathBuf,
     pub(crate) files: ReplicaFiles,
+    pub(crate) confirmations: Confirmations,
     pub(crate) pools: NodePools,
     /// True while the host shuts down and is still handing its VMs with HA over to other nodes.
     pub(crate) is_handing_over: AtomicBool,
@@ -125,6 +127,7 @@ impl Context {
             me: runner.node(),
             peers: Peers::new(raft.clone(), transport, transfers.limits().clone()),
             files: ReplicaFiles::new(vms.clone(), driver.clone(), trash.clone(), pools.clone()),
+            confirmations: Confirmations::new(&vms),
             pools,
             raft,
             runner,
@@ -281,16 +284,22 @@ impl Context {
         self.snapshots_to_write(&self.vms.join(vm.to_string()), DiskId::of_vm(vm))
     }
 
-    /// Returns the point that this node's replica of a group has. Fails while its pool is unavailable.
+    /// Returns the point that this node's replica of a group has, with the times of its last confirmation. Fails while
+    /// its pool is unavailable.
     pub(crate) async fn own_replica(
         self: &Arc<Self>,
         group: &DiskGroup,
     ) -> io::Result<Option<StampedPoint>> {
+        let id = group.id;
         let disks = group.disk_ids();
         self.blocking(move |context| {
             context.files.check_readable(&disks)?;
             // A replica whose journal is damaged has no point.
-            Ok(context.files.point_of(&disks).ok().flatten())
+            let mut point = context.files.point_of(&disks).ok().flatten();
+            if let Some(point) = &mut point {
+                point.info = context.confirmations.apply(id, point.info);
+            }
+            Ok(point)
         })
         .await
     }

@@ -14,6 +14,7 @@
 //! server.rs          answers other nodes
 //! wire/              the messages between nodes, and their streams
 //! replica_files.rs   records and journals of replicas
+//! confirmations.rs   the times at which idle replicas still had all writes
 //! stamps.rs          reports the stamps of own disks, and describes all copies of a VM
 //! space.rs           checks the free space before and during writes
 //! context.rs         the parts of the node that all of these use
@@ -22,6 +23,7 @@
 //! This crate is a part of `blixard-node`, which re-exports the items that other programs may rely on.
 
 mod attachment;
+mod confirmations;
 mod context;
 mod failure;
 mod ids;
@@ -116,6 +118,12 @@ impl Storage {
         if let Ok(Err(error)) = removed {
             tracing::warn!(%error, "cannot delete the incomplete journals of replicas");
         }
+        let loaded = self
+            .context
+            .blocking(|context| context.confirmations.load());
+        if let Err(error) = loaded.await {
+            tracing::warn!(%error, "cannot read the ages of idle replicas; they count from their last sync");
+        }
         self.migrations.note_unfinished().await;
         self.attachments.note_earlier();
     }
@@ -195,6 +203,12 @@ impl Storage {
     /// Moves the folders for which the state has no use to the trash. Never returns.
     pub async fn discard_strays(self) {
         discard::discard_strays(self.context).await;
+    }
+
+    /// Keeps the replicas of idle guests and of disks at rest young. Never returns.
+    #[doc(hidden)]
+    pub async fn check_idle_replicas(self) {
+        self.copier.idle.run().await;
     }
 
     /// Sets what this node answers when another asks whether it is handing its VMs over.

@@ -68,9 +68,14 @@ impl Server {
         match request {
             Request::Status { group } => streams.begin(Ok(receivers.status(group).await)).await,
             Request::Confirm { group, news } => {
-                streams
-                    .begin(receivers.note(group, node, news).as_ref())
-                    .await
+                let is_idle = receivers.note(group, node, news).await;
+                // Earlier releases expect `null`.
+                let answer = is_idle.map(|is_idle| is_idle.then_some(true));
+                streams.begin(answer.as_ref()).await
+            }
+            Request::Idle { points } => {
+                let unchanged = receivers.confirm_idle(node, points).await;
+                streams.begin(unchanged.as_ref()).await
             }
             Request::Refresh { group } => {
                 self.hurry_replica(group, node);

@@ -108,8 +108,9 @@ fn replicas(context: &Context, disks: &[DiskId]) -> io::Result<Vec<CopyContent>>
         match by_point.iter_mut().find(|(other, _)| *other == point) {
             Some((_, content)) => drop(content.disks.insert(disk, copy.stamp)),
             None => {
+                let group = context.raft.read(|state| state.group_id_of(disk));
                 let content = CopyContent {
-                    at: Some(point.at),
+                    at: Some(context.confirmations.apply(group, point).at),
                     disks: [(disk, copy.stamp)].into(),
                     version: point.version,
                 };

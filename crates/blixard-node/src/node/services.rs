@@ -364,6 +364,9 @@ impl Services {
         tasks.keep("strays", self, |node| {
             may_start(node.signals.begin.subscribe()).then(|()| node.storage.discard_strays())
         });
+        tasks.keep("idle replicas", self, |node| {
+            may_start(node.signals.begin.subscribe()).then(|()| node.storage.check_idle_replicas())
+        });
         tasks.keep("pools", self, |node| {
             may_start(node.signals.begin.subscribe()).then(|()| node.storage.pools.run())
         });

@@ -1,5 +1,5 @@
 //! Keeps the replicas on this node up to date: asks each group's node for a point twice within the RPO, and copies the
-//! VM's snapshots in between.
+//! VM's snapshots in between. While the guest writes nothing, `idle.rs` takes the replica over.
 
 use std::io;
 use std::sync::Arc;
@@ -13,6 +13,7 @@ use blixard_repository::{Object, Progress, VmStore};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use super::idle::{self, IdleReplicas};
 use super::receive::{self, Received};
 use crate::context::Context;
 use crate::ids::random_id;
@@ -38,6 +39,38 @@ pub(crate) struct ReplicaCopier {
     updates: Arc<Semaphore>,
     /// Disk space that is reserved for the journals that are being applied.
     promised_bytes: Arc<AtomicU64>,
+    pub(crate) idle: Arc<IdleReplicas>,
+}
+
+/// Result of a round.
+struct RoundEnd {
+    point: Option<PointInfo>,
+    /// True if the source has answered that the point still has all writes.
+    is_idle: bool,
+}
+
+/// Differences between the snapshots of a VM and those of its replica.
+pub(super) struct SnapshotWork {
+    unwanted: Vec<PointId>,
+    missing: Vec<PointId>,
+}
+
+impl SnapshotWork {
+    /// Compares the folder of a replica with its source. It blocks.
+    pub(super) fn find(context: &Context, source: &ReplicaSource) -> io::Result<Self> {
+        let store = context.snapshots_in_replica(source.group.id)?;
+        let present = store.points()?;
+        let mut unwanted = store.points_with_lists()?;
+        unwanted.extend(&present);
+        unwanted.retain(|id| !source.snapshots.contains(id) && !source.uncollected.contains(id));
+        let mut missing = source.snapshots.clone();
+        missing.retain(|id| !present.contains(id));
+        Ok(Self { unwanted, missing })
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.unwanted.is_empty() && self.missing.is_empty()
+    }
 }
 
 /// Reason why a round waits, for the status of its replica.
@@ -58,6 +91,7 @@ impl Delay {
 impl ReplicaCopier {
     pub(crate) fn new(context: Arc<Context>) -> Self {
         Self {
+            idle: Arc::new(IdleReplicas::new(context.clone())),
             context,
             whole_copies: Arc::new(Semaphore::new(WHOLE_COPIES_MAX)),
             updates: Arc::new(Semaphore::new(UPDATES_MAX)),
@@ -72,6 +106,7 @@ impl ReplicaCopier {
 
     /// Updates the replica of a group once, and returns the time until its next point.
     pub(crate) async fn update(&self, group: DiskId) -> io::Result<Repeat> {
+        self.idle.remove(group);
         let Some(source) = self.source_of(group) else {
             return Ok(Repeat::After(POLL_EVERY));
         };
@@ -82,11 +117,25 @@ impl ReplicaCopier {
             () = self.send_heartbeats(&source, &delay) => return Ok(Repeat::After(Duration::ZERO)),
         };
 
-        if let Err(error) = result {
-            self.report_failure(&source, &error).await;
-            return Err(error);
-        }
+        let end = match result {
+            Ok(end) => end,
+            Err(error) => {
+                self.report_failure(&source, &error).await;
+                return Err(error);
+            }
+        };
+
+        // Only a round repeats a lost report, and takes over a volume that moves here.
+        let has_more_work = !source.is_listed_as_whole || source.group.destination.is_some();
         let period = Duration::from_millis(source.period_ms());
+        if let Some(point) = end.point
+            && end.is_idle
+            && !has_more_work
+            && period < idle::SYNC_EVERY
+        {
+            self.idle.add(source, point.mark, started);
+            return Ok(Repeat::After(idle::SYNC_EVERY));
+        }
         Ok(Repeat::After(period.saturating_sub(started.elapsed())))
     }
 
@@ -139,22 +188,23 @@ impl ReplicaCopier {
         self.tell(source, news).await;
     }
 
-    /// Sends news to the source, together with the snapshots that the replica has.
-    async fn tell(&self, source: &ReplicaSource, mut news: News) {
+    /// Sends news to the source, together with the snapshots that the replica has. Returns true if the source answers
+    /// that the replica's point still has all writes.
+    async fn tell(&self, source: &ReplicaSource, mut news: News) -> bool {
         let group = source.group.id;
         news.snapshots = self.context.own_snapshots(group).await;
         let request = Request::Confirm { group, news };
         // An error is ignored, because the next message replaces a lost one.
-        let _ = self
+        let answer = self
             .context
             .peers
-            .ask::<()>(source.node, &request, HEARTBEAT_EVERY)
-            .await;
+            .ask(source.node, &request, HEARTBEAT_EVERY);
+        matches!(answer.await, Ok(Some(true)))
     }
 
     /// Updates a replica for a migration. Returns its point.
     pub(crate) async fn copy_once(&self, source: &ReplicaSource) -> io::Result<Option<PointInfo>> {
-        self.round(source, &Delay::default()).await
+        Ok(self.round(source, &Delay::default()).await?.point)
     }
 
     /// Gets the last writes of a paused guest, and nothing else.
@@ -163,7 +213,7 @@ impl ReplicaCopier {
         source: ReplicaSource,
     ) -> io::Result<Option<PointInfo>> {
         let round = CopyRound::of_last_writes(self.context.me, source);
-        self.take_steps(round, &Delay::default()).await
+        Ok(self.take_steps(round, &Delay::default()).await?.point)
     }
 
     /// Returns true if the replica has all snapshots of its VM.
@@ -173,7 +223,7 @@ impl ReplicaCopier {
         Ok(source.snapshots.iter().all(|id| present.contains(id)))
     }
 
-    async fn round(&self, source: &ReplicaSource, delay: &Delay) -> io::Result<Option<PointInfo>> {
+    async fn round(&self, source: &ReplicaSource, delay: &Delay) -> io::Result<RoundEnd> {
         let context = &self.context;
         let point = context.own_replica(&source.group).await?;
         let lacks_stamps = point
@@ -185,16 +235,13 @@ impl ReplicaCopier {
         self.take_steps(round, delay).await
     }
 
-    async fn take_steps(
-        &self,
-        mut round: CopyRound,
-        delay: &Delay,
-    ) -> io::Result<Option<PointInfo>> {
+    async fn take_steps(&self, mut round: CopyRound, delay: &Delay) -> io::Result<RoundEnd> {
         let context = &self.context;
         let source = round.source().clone();
         let started = Instant::now();
         // A point that has arrived keeps its turn and its locks until it is flushed.
         let mut unflushed: Option<(Received, Option<SemaphorePermit<'_>>)> = None;
+        let mut is_idle = false;
 
         while let Some(step) = context
             .raft
@@ -227,7 +274,7 @@ impl ReplicaCopier {
                         point: Some(point),
                         ..News::default()
                     };
-                    self.tell(&source, news).await;
+                    is_idle = self.tell(&source, news).await;
                 }
                 CopyStep::TakeVolume(releases) => {
                     self.take_volume(source.group.id, releases).await?
@@ -235,7 +282,10 @@ impl ReplicaCopier {
                 CopyStep::CopySnapshots => self.copy_snapshots(&source, started).await?,
             }
         }
-        Ok(round.point())
+        Ok(RoundEnd {
+            point: round.point(),
+            is_idle,
+        })
     }
 
     async fn await_turn(&self, mode: ReceiveMode, delay: &Delay) -> Option<SemaphorePermit<'_>> {
@@ -296,19 +346,14 @@ impl ReplicaCopier {
     ) -> io::Result<()> {
         let context = &self.context;
         let group = source.group.id;
-        let listed = context.blocking(move |context| {
-            let store = context.snapshots_in_replica(group)?;
-            Ok((store.points()?, store.points_with_lists()?))
-        });
-        let (present, mut unwanted) = listed.await?;
-        unwanted.extend(&present);
-        unwanted.retain(|id| !source.snapshots.contains(id) && !source.uncollected.contains(id));
-        let mut missing = source.snapshots.clone();
-        missing.retain(|id| !present.contains(id));
-        if unwanted.is_empty() && missing.is_empty() {
+        let wanted = source.clone();
+        let work = context.blocking(move |context| SnapshotWork::find(context, &wanted));
+        let work = work.await?;
+        if work.is_empty() {
             return Ok(());
         }
 
+        let SnapshotWork { unwanted, missing } = work;
         let locks = context.lock(&source.group.disk_ids()).await;
         let (progress, _cancel_on_drop) = context.guarded_progress(&[group]);
         let session = context.peers.session(source.node, progress).await?;

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! copier.rs      keeps a replica on this node up to date
+//! idle.rs        asks for all idle replicas at once whether they still have all writes
 //! receive.rs     writes one point to a replica
 //! source.rs      sends points and snapshots of this node's disks
 //! receivers.rs   knows how old their replicas are, and reports those that fall behind
@@ -14,6 +15,7 @@
 pub(crate) mod collect;
 mod copier;
 pub(crate) mod discard;
+mod idle;
 pub(crate) mod promote;
 mod receive;
 mod receivers;

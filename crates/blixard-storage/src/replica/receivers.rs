@@ -1,12 +1,13 @@
 //! Tracks the replicas of this node's own VMs and volumes. The state is only in memory, and the next confirmation of a
 //! replica restores it.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::convert::Infallible;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use blixard_agent::login_authority;
 use blixard_api::ReplicaView;
 use blixard_core::steps::PointInfo;
 use blixard_core::{
@@ -19,10 +20,11 @@ use tokio::sync::OwnedMutexGuard;
 
 use crate::context::Context;
 use crate::point::replica_receiver;
-use crate::wire::{News, Request, Status};
+use crate::wire::{IdlePoint, News, Request, Status, Unchanged};
 
-/// Interval at which the ages of a group's replicas are checked.
+/// Shortest and longest interval at which the ages of a group's replicas are checked.
 const WATCH_EVERY: Duration = Duration::from_secs(2);
+const WATCH_EVERY_MAX: Duration = Duration::from_secs(10);
 /// Interval at which a replica is asked for a last point.
 const REFRESH_EVERY: Duration = Duration::from_millis(500);
 /// A replica has fallen behind when it is older than twice the RPO and this time, which covers a restart of a node.
@@ -80,9 +82,16 @@ impl Receiver {
         });
     }
 
+    /// Returns the point that the replica has last reported, if it has this mark and the replica has no trouble.
+    fn point_with(&self, mark: PointMark) -> Option<PointInfo> {
+        if self.news.delay.is_some() {
+            return None;
+        }
+        self.news.point.filter(|point| point.mark == mark)
+    }
+
     /// Returns the time for which the replica has lacked writes, if its point is known.
-    fn age_ms(&mut self, version: Option<BlobHash>) -> Option<u64> {
-        let now_ms = now_ms();
+    fn age_ms(&mut self, version: Option<BlobHash>, now_ms: u64) -> Option<u64> {
         if self.news.point?.is_current(version) {
             self.last_age = Some((now_ms, 0));
         }
@@ -125,6 +134,51 @@ pub(super) fn served_group(
 ) -> io::Result<DiskGroup> {
     let group = state.served_group(id, me, asking);
     group.ok_or_else(|| io::Error::other(format!("node {me} does not know of this replica yet")))
+}
+
+/// Evidence that the point of a replica lacks no write.
+enum Evidence {
+    /// The disks are at rest, and have the point's version.
+    Version,
+    /// The driver must know that the guest has not written.
+    Driver,
+}
+
+/// Returns the evidence that can confirm a point, or `None` if its replica has to sync.
+fn evidence_for(
+    state: &State,
+    me: NodeId,
+    asking: NodeId,
+    idle: &IdlePoint,
+    point: &PointInfo,
+) -> Option<Evidence> {
+    let group = state.served_group(idle.group, me, asking)?;
+    if !state.has_stamps() || group.disk_ids() != idle.disks || state.check_source(&group).is_err()
+    {
+        return None;
+    }
+    let version = state.version_at_rest(&group);
+    if point.is_current(version) {
+        return Some(Evidence::Version);
+    }
+
+    let vm = state.vms.get(&group.vm()?)?;
+    // A guest that migrates may already write on its new node.
+    if version.is_some() || state.moves.active.contains_key(&vm.id) {
+        return None;
+    }
+    // A rotation of the login authority may change the state after its last write to the guest.
+    if point.login != login_authority::for_point(state, vm) {
+        return None;
+    }
+    Some(Evidence::Driver)
+}
+
+/// Result of one check of a replica's age.
+struct Lag {
+    is_behind: bool,
+    /// Time for which a replica that gets no further point stays in sync.
+    margin: Duration,
 }
 
 impl Receivers {
@@ -171,22 +225,97 @@ impl Receivers {
         self.with(group, node, |receiver| receiver.progress = progress);
     }
 
-    /// Records the news that a replica has sent.
-    pub(crate) fn note(&self, group: DiskId, node: NodeId, news: News) -> io::Result<()> {
+    /// Records the news that a replica has sent. Returns true if its point still has all writes.
+    pub(crate) async fn note(&self, group: DiskId, node: NodeId, news: News) -> io::Result<bool> {
         let Context { raft, me, .. } = &*self.context;
-        raft.read(|state| served_group(state, group, *me, node))?;
+        let disks = raft
+            .read(|state| served_group(state, group, *me, node))?
+            .disk_ids();
+        let mark = news.point.map(|point| point.mark);
         self.with(group, node, |receiver| {
             if !news.has_failed {
                 receiver.heard_ms = now_ms();
             }
-            let mark = news.point.map(|point| point.mark);
             let earlier_mark = receiver.news.point.map(|point| point.mark);
             if mark != earlier_mark {
                 receiver.change_point(news.point);
             }
             receiver.news = news;
         });
-        Ok(())
+
+        let Some(mark) = mark else {
+            return Ok(false);
+        };
+        let points = vec![IdlePoint { group, disks, mark }];
+        Ok(!self.unchanged_among(node, points).await?.is_empty())
+    }
+
+    /// Returns the groups whose replicas on a node still have all writes. Their ages count from now.
+    pub(crate) async fn confirm_idle(
+        &self,
+        node: NodeId,
+        points: Vec<IdlePoint>,
+    ) -> io::Result<Unchanged> {
+        // The clocks are read before the check, so that no write before these times can escape it.
+        let at = clock::now();
+        let checked_ms = now_ms();
+        let unchanged = self.unchanged_among(node, points).await?;
+
+        let mut groups = BTreeSet::new();
+        let mut known = self.known();
+        for IdlePoint { group, mark, .. } in unchanged {
+            // The replica may have reported another point during the check.
+            if let Some(receiver) = known.get_mut(&(group, node))
+                && receiver.point_with(mark).is_some()
+            {
+                receiver.last_age = Some((checked_ms, 0));
+                receiver.heard_ms = checked_ms;
+                groups.insert(group);
+            }
+        }
+        Ok(Unchanged { at, groups })
+    }
+
+    /// Returns those points of a node's replicas that lack no write. Only a point that its replica has reported to this
+    /// process counts, so all replicas sync after a restart of this node.
+    async fn unchanged_among(
+        &self,
+        node: NodeId,
+        points: Vec<IdlePoint>,
+    ) -> io::Result<Vec<IdlePoint>> {
+        let Context { raft, me, .. } = &*self.context;
+        let mut unchanged = Vec::new();
+        let mut running = Vec::new();
+        for idle in points {
+            let point = match self.known().get(&(idle.group, node)) {
+                Some(receiver) => receiver.point_with(idle.mark),
+                None => None,
+            };
+            let Some(point) = point else { continue };
+            match raft.read(|state| evidence_for(state, *me, node, &idle, &point)) {
+                Some(Evidence::Version) => unchanged.push(idle),
+                Some(Evidence::Driver) => running.push(idle),
+                None => {}
+            }
+        }
+        if running.is_empty() {
+            return Ok(unchanged);
+        }
+
+        let receiver = replica_receiver(node);
+        let checked = self.context.blocking(move |context| {
+            for idle in running {
+                let vm = idle.group.to_string();
+                if context
+                    .driver
+                    .is_unchanged(&vm, &receiver, &idle.mark.to_string())
+                {
+                    unchanged.push(idle);
+                }
+            }
+            Ok(unchanged)
+        });
+        checked.await
     }
 
     /// Returns true if the last news from the replica of a VM lists this snapshot.
@@ -263,7 +392,7 @@ impl Receivers {
         let id = listed.group.id;
         let mut view = ReplicaView::new(node, replica);
         let news = self.with(id, node, |receiver| {
-            view.age_ms = receiver.age_ms(listed.version);
+            view.age_ms = receiver.age_ms(listed.version, now_ms());
             if let Some(progress) = &receiver.progress {
                 (view.bytes_done, view.bytes_total) = progress.bytes();
             }
@@ -296,15 +425,18 @@ impl Receivers {
     pub(crate) async fn watch(&self, group: DiskId) -> Infallible {
         let context = &self.context;
         let started_ms = now_ms();
+        let mut wait = WATCH_EVERY;
         loop {
             // The sleep ends at a full second, so that the watches of all groups share one wake-up of their thread.
-            tokio::time::sleep(WATCH_EVERY - Duration::from_secs(1) + tasks::until_next_second())
-                .await;
+            let whole_seconds = Duration::from_secs(wait.as_secs() - 1);
+            tokio::time::sleep(whole_seconds + tasks::until_next_second()).await;
+            wait = WATCH_EVERY_MAX;
             let Some(listed) = context.raft.read(|state| Listed::of(state, group)) else {
                 continue;
             };
             for (node, replica) in &listed.replicas {
-                let is_behind = self.is_behind(&listed, *node, *replica, started_ms);
+                let Lag { is_behind, margin } = self.lag(&listed, *node, *replica, started_ms);
+                wait = margin.clamp(WATCH_EVERY, wait);
                 if is_behind != replica.is_behind() {
                     let report = StorageReport::Lag {
                         group,
@@ -317,27 +449,29 @@ impl Receivers {
         }
     }
 
-    /// Returns true if a replica is behind. A replica falls behind at twice the RPO and a margin, and catches up only
-    /// within the RPO.
-    fn is_behind(
-        &self,
-        listed: &Listed,
-        node: NodeId,
-        replica: Replica,
-        watched_since_ms: u64,
-    ) -> bool {
+    /// Checks the age of a replica. A replica falls behind at twice the RPO and a margin, and catches up only within the
+    /// RPO.
+    fn lag(&self, listed: &Listed, node: NodeId, replica: Replica, watched_since_ms: u64) -> Lag {
         let rpo_ms = listed.group.rpo.ms();
+        let now_ms = now_ms();
         self.with(listed.group.id, node, |receiver| {
-            let silent_ms = now_ms().saturating_sub(receiver.heard_ms);
-            let age_ms = receiver.age_ms(listed.version).unwrap_or(silent_ms);
+            let silent_ms = now_ms.saturating_sub(receiver.heard_ms);
+            let age_ms = receiver.age_ms(listed.version, now_ms).unwrap_or(silent_ms);
             if !replica.is_behind() {
                 // A watch that has just begun, as after a restart, first gives the replica time to catch up.
-                let watched_ms = now_ms().saturating_sub(watched_since_ms);
-                return age_ms.min(watched_ms) > 2 * rpo_ms + BEHIND_MARGIN_MS;
+                let age_ms = age_ms.min(now_ms.saturating_sub(watched_since_ms));
+                let limit_ms = 2 * rpo_ms + BEHIND_MARGIN_MS;
+                return Lag {
+                    is_behind: age_ms > limit_ms,
+                    margin: Duration::from_millis(limit_ms.saturating_sub(age_ms)),
+                };
             }
             let gets_first_copy = !replica.is_whole() && receiver.progress.is_some();
             let is_heard = receiver.news.point.is_some() || gets_first_copy;
-            !is_heard || age_ms > rpo_ms
+            Lag {
+                is_behind: !is_heard || age_ms > rpo_ms,
+                margin: Duration::ZERO,
+            }
         })
     }
 }

@@ -3,14 +3,14 @@
 pub(crate) mod client;
 pub(crate) mod flow;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read};
 
 use blixard_api::ReplicaView;
 use blixard_core::steps::PointInfo;
 use blixard_core::{
     DiskId, EndpointId, EntryId, NodeId, OperationId, PointId, PointMark, ReplicaAnswer,
-    ReplicaPoint, Stamp, VmId,
+    ReplicaPoint, Stamp, UnixMs, VmId,
 };
 use blixard_repository::Object;
 use blixard_transport::{Connection, RecvStream, SendStream};
@@ -31,7 +31,8 @@ pub(crate) enum Request {
     },
     /// Asks for objects of a VM's snapshots. The answer is `null`, and then each with its length.
     Objects { vm: VmId, objects: Vec<Object> },
-    /// Tells the node of a group how its replica is. The answer is `null`.
+    /// Tells the node of a group how its replica is. The answer is `true` if the replica may use `Idle` in place of its
+    /// next point, and otherwise `null`, as it always is below feature level 5.
     Confirm { group: DiskId, news: News },
     /// Asks a node what it knows of the replicas of a group. The answer is a [`Status`].
     Status { group: DiskId },
@@ -75,6 +76,24 @@ pub(crate) enum Request {
         point: PointId,
         part: SnapshotPart,
     },
+    /// Asks the node of some groups which of these points still have all writes. The answer is an [`Unchanged`].
+    Idle { points: Vec<IdlePoint> },
+}
+
+/// Point that all disks of an idle replica have.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct IdlePoint {
+    pub(crate) group: DiskId,
+    pub(crate) disks: Vec<DiskId>,
+    pub(crate) mark: PointMark,
+}
+
+/// Groups whose points lack no write that was complete when the request arrived.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Unchanged {
+    /// Time just before the check, by the clock of the groups' node.
+    pub(crate) at: UnixMs,
+    pub(crate) groups: BTreeSet<DiskId>,
 }
 
 /// Part of a snapshot that one request asks for.

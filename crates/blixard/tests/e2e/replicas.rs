@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use blixard_core::ErrorCode;
 use blixard_lab::{Family, Link, Nat};
@@ -46,6 +46,26 @@ impl Guest {
         });
     }
 
+    /// Waits until the replica on node 1 counts as having all writes up to an instant. Returns its status.
+    fn await_younger_than(&self, instant: Instant) -> Value {
+        eventually("a younger replica", || {
+            let elapsed_ms = instant.elapsed().as_millis();
+            let replica = self.json("vm status db")["replica_status"][0].clone();
+            (u128::from(replica["age_ms"].as_u64()?) < elapsed_ms).then_some(replica)
+        })
+    }
+
+    /// Waits until the replica on node 1 has stayed young for longer than its RPO of 2 s, while no replica has synced.
+    fn await_idle_replicas(&self) {
+        // Each sync raises the position in the stamp of the VM's disk.
+        let stamp = self.folder().join("stamp.json");
+        eventually("young replicas without syncs", || {
+            let before = fs::read(&stamp).unwrap();
+            self.await_younger_than(Instant::now() + Duration::from_secs(3));
+            (fs::read(&stamp).unwrap() == before).then_some(())
+        });
+    }
+
     fn has_snapshot(&self, node: usize) -> bool {
         let copied = files(&self.cluster.data_dir(node).join("vms/replicas"));
         copied.iter().any(|file| {
@@ -84,8 +104,13 @@ fn a_vm_and_its_volume_outlive_their_host() {
             .refusal("vm failover db --yes", Exit::Conflict)
             .contains("node 3 answers")
     );
+    guest.await_idle_replicas();
     guest.cluster.kill(&[2]);
+
+    // The age of an idle replica must not hide the guest's next write.
     guest.write(1, "new");
+    let replica = guest.await_younger_than(Instant::now());
+    assert_eq!(replica["bytes_at_risk"].as_u64().unwrap_or(0), 0);
     guest.write_volume(&mut volume, 3, "newer");
     guest.await_at_risk(&[0, 2 * 4096]);
     eventually("an event", || {
@@ -95,6 +120,11 @@ fn a_vm_and_its_volume_outlive_their_host() {
             .contains("on node 2 has fallen behind")
             .then_some(())
     });
+
+    let idle_at = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+    // The source knows of a confirmation a moment before the replica, so this waits for a further one.
+    guest.await_younger_than(Instant::now());
+    guest.await_younger_than(Instant::now());
 
     // The host dies. The replica that was away is older, and must not be chosen.
     guest.cluster.kill(&[3]);
@@ -107,6 +137,11 @@ fn a_vm_and_its_volume_outlive_their_host() {
             .contains("VM db runs twice")
     );
     assert_eq!(guest.json("vm failover db --yes")["node"], 1);
+    let events = guest.json("events");
+    let mut events = events.as_array().unwrap().iter();
+    let point_at_ms = events.find_map(|event| event["failover"]["point_at"].as_u64());
+    let point_at = Duration::from_millis(point_at_ms.unwrap());
+    assert!(point_at >= idle_at, "the idle time counts as lost");
     guest.cluster.wait_for_boots(1, "db", 1);
     guest.check_export("db", &guest.model);
     guest.check_export("db --volume data", &volume);
