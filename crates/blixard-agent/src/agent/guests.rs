@@ -25,6 +25,8 @@ const VISIT_EVERY_AT_FIRST: Duration = Duration::from_secs(2);
 const FIRST_BOOT_MAX: Duration = Duration::from_secs(300);
 /// Time between later visits.
 const VISIT_EVERY: Duration = Duration::from_secs(60);
+/// Later visits happen at multiples of this time, so that many guests share one round.
+const VISIT_GRID: Duration = Duration::from_secs(15);
 /// Time between the visits of a container with a health check.
 const VISIT_EVERY_WITH_CHECK: Duration = Duration::from_secs(5);
 /// Time without an answer after which a container with a health check is unhealthy. Short gaps are normal: the guest's
@@ -219,12 +221,15 @@ impl Agent {
             Err(_) => visits.first.elapsed() > FIRST_BOOT_MAX,
             Ok(()) => is_done,
         };
-        let wait = match (is_slow, visits.health_seen_at) {
-            (false, _) => VISIT_EVERY_AT_FIRST,
-            (true, Some(_)) => VISIT_EVERY_WITH_CHECK,
-            (true, None) => VISIT_EVERY,
+        let now = Instant::now();
+        visits.next = match (is_slow, visits.health_seen_at) {
+            (false, _) => now + VISIT_EVERY_AT_FIRST,
+            (true, Some(_)) => now + VISIT_EVERY_WITH_CHECK,
+            (true, None) => {
+                let due_s = (now + VISIT_EVERY - self.inner.begun).as_secs();
+                self.inner.begun + Duration::from_secs(due_s - due_s % VISIT_GRID.as_secs())
+            }
         };
-        visits.next = Instant::now() + wait;
 
         if let Some(report) = report {
             self.report_guest(vm, visits.wanted.observed.run, report)
