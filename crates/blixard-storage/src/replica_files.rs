@@ -501,16 +501,23 @@ impl ReplicaFiles {
         Ok(())
     }
 
+    /// Deletes a journal and fails, unless its disks have the content for which it was computed. A pool may return with
+    /// old content at any time, so this precedes each change of a stamp.
+    fn remove_if_void(&self, path: &Path, head: &JournalHead) -> io::Result<()> {
+        if self.is_applicable(head)? {
+            return Ok(());
+        }
+        remove_durably(path)?;
+        Err(io::Error::other(
+            "the replica has returned with other content, and is compared anew",
+        ))
+    }
+
     /// Applies a complete journal to those of its disks that still exist, and deletes it. It can be repeated.
     pub(crate) fn apply(&self, path: &Path, base_of: BaseOf<'_>) -> io::Result<()> {
         let mut file = BufReader::new(File::open(path)?);
         let head: JournalHead = read_message(&mut file)?;
-        if !self.is_applicable(&head)? {
-            remove_durably(path)?;
-            return Err(io::Error::other(
-                "the replica has returned with other content, and is compared anew",
-            ));
-        }
+        self.remove_if_void(path, &head)?;
 
         let mut existing = Vec::new();
         for (disk, volume) in &head.disks {
@@ -542,6 +549,7 @@ impl ReplicaFiles {
                 // even if the disk has grown: a file that is too small grows when it is used.
                 if chunks > 0 || stored.starts_empty {
                     if let Some(target) = stamp_of(&head.stamps, *disk) {
+                        self.remove_if_void(path, &head)?;
                         self.begin_change(target)?;
                     }
                     self.driver
@@ -554,6 +562,7 @@ impl ReplicaFiles {
         }
 
         // The disks get their new point only after the content of all of them is written.
+        self.remove_if_void(path, &head)?;
         for (disk, volume, _) in &existing {
             if volume.is_none() {
                 for file in FirmwareFile::ALL {
