@@ -16,7 +16,7 @@ use std::time::Instant;
 use xtask::cluster::{self, Cluster, JoinMode};
 use xtask::{guest, process, setup};
 
-const VM: &str = "db";
+pub(super) const VM: &str = "db";
 const RESTORED_VM: &str = "restored";
 const MIB: u64 = 1 << 20;
 const DATA_MIB: u64 = 4096;
@@ -32,20 +32,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     cluster.set("BLIXARD_CAPACITY_OVERCOMMIT_DISK_PERCENT", "1000");
     cluster.start(1, &JoinMode::NewCluster)?;
     cluster.wait_for_voters(1, 1, 1)?;
-    cluster.import_guest(1, "tiny", guest::INITRD)?;
-    let created = cluster.ask_json(
-        1,
-        &[
-            "vm", "create", VM, "--image", "tiny", "--memory", "128M", "--disk", "4G",
-        ],
-    )?;
-    cluster.ask(1, &["vm", "stop", VM, "--force"])?;
-    let disk = cluster
-        .data_dir(1)
-        .join("vms")
-        .join(cluster::text(&created, "/id")?)
-        .join("disk.qcow2");
-    fill(cluster.dir(), &disk)?;
+    let disk = create_stopped_vm(&cluster, DATA_MIB)?;
 
     let mut times =
         TOOLS.map(|tool| STEPS.map(|step| Samples::of(&format!("{step}, {tool}"), "s")));
@@ -112,6 +99,41 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     })
 }
 
+/// Creates the VM on node 1, with this much data on its disk. Returns the file of that disk.
+pub(super) fn create_stopped_vm(cluster: &Cluster, data_mib: u64) -> Result<PathBuf> {
+    cluster.import_guest(1, "tiny", guest::INITRD)?;
+    let created = cluster.ask_json(
+        1,
+        &[
+            "vm", "create", VM, "--image", "tiny", "--memory", "128M", "--disk", "4G",
+        ],
+    )?;
+    cluster.ask(1, &["vm", "stop", VM, "--force"])?;
+    let disk = cluster
+        .data_dir(1)
+        .join("vms")
+        .join(cluster::text(&created, "/id")?)
+        .join("disk.qcow2");
+    fill(cluster.dir(), &disk, data_mib)?;
+    Ok(disk)
+}
+
+/// Adds an encrypted target, whose repository and key are in `folder`.
+pub(super) fn add_target(cluster: &Cluster, folder: &Path) -> Result<()> {
+    let [target, key] = ["blixard", "key"].map(|name| folder.join(name).display().to_string());
+    fs::create_dir_all(&target)?;
+    let add = [
+        "backup",
+        "target",
+        "add",
+        "local",
+        &target,
+        "--key-file",
+        &key,
+    ];
+    cluster.ask(1, &add).map(drop)
+}
+
 /// The three repositories of one run.
 struct Repositories {
     folder: PathBuf,
@@ -124,23 +146,8 @@ impl Repositories {
             folder: cluster.dir().join("repositories"),
             disk: disk.to_owned(),
         };
-        ["blixard", "restored"]
-            .iter()
-            .try_for_each(|name| fs::create_dir_all(this.folder.join(name)))?;
-        let [target, key] =
-            ["blixard", "key"].map(|name| this.folder.join(name).display().to_string());
-        cluster.ask(
-            1,
-            &[
-                "backup",
-                "target",
-                "add",
-                "local",
-                &target,
-                "--key-file",
-                &key,
-            ],
-        )?;
+        fs::create_dir_all(this.folder.join("restored"))?;
+        add_target(cluster, &this.folder)?;
         process::output(this.tool("restic").arg("init"))?;
         process::output(this.tool("borg").args(["init", "--encryption", "repokey"]))?;
         Ok(this)
@@ -222,9 +229,9 @@ fn write_data(path: &Path, mib: u64) -> Result<()> {
     Ok(())
 }
 
-fn fill(folder: &Path, disk: &Path) -> Result<()> {
+fn fill(folder: &Path, disk: &Path, mib: u64) -> Result<()> {
     let raw = folder.join("data.raw");
-    write_data(&raw, DATA_MIB).context("write the data")?;
+    write_data(&raw, mib).context("write the data")?;
     process::output(
         Command::new("qemu-img")
             .args(["convert", "-n", "-f", "raw", "-O", "qcow2"])

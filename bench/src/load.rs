@@ -68,6 +68,12 @@ impl Driver {
         number(&report, "/load/per_second")
     }
 
+    /// Sends `count` writes, one after the other.
+    pub(super) fn writes(&self, target: &Value, count: u32) -> Result<()> {
+        let order = json!({ "writes": { "count": count } });
+        self.start(target, &order)?.report().map(drop)
+    }
+
     /// Begins one write in each interval, whether or not the earlier ones are answered.
     pub(super) fn paced(
         &self,
@@ -112,6 +118,11 @@ impl Driver {
 pub(super) struct Running(Option<Child>);
 
 impl Running {
+    /// Returns the id of the driver's process.
+    pub(super) fn pid(&self) -> Option<u32> {
+        self.0.as_ref().map(Child::id)
+    }
+
     /// Waits for the driver's report. The driver has its own timeouts.
     pub(super) fn report(mut self) -> Result<Value> {
         let child = self.0.take().expect("only this takes it");

@@ -13,6 +13,7 @@ mod backup;
 mod boot;
 mod comparators;
 mod container;
+mod counts;
 mod dashboard;
 mod dashboard_vms;
 mod etcd;
@@ -54,6 +55,7 @@ mod writes;
 
 use anyhow::{Context, Result, bail};
 use clap::Parser;
+use counts::{CountOptions, Workload};
 use fleet::FleetSize;
 use load::Driver;
 use samples::Results;
@@ -108,6 +110,8 @@ struct Options {
     /// Numbers of guests, only for `idle-guests`.
     #[arg(long, value_name = "N", value_delimiter = ',', default_values_t = [10, 40, 200])]
     guests: Vec<usize>,
+    #[command(flatten)]
+    counts: CountOptions,
     #[command(flatten)]
     swarm: SwarmSize,
     #[command(flatten)]
@@ -350,6 +354,11 @@ fn run(options: &Options) -> Result<()> {
             Some(name) => bail!("there is no benchmark {name}; choose one of:{}", list()),
         }
     };
+    let workload = if options.counts.is_on {
+        Some(Workload::of(bench.name)?)
+    } else {
+        None
+    };
     setup::install_missing(setup::BOOT)?;
     let profile = if options.dev {
         Profile::Dev
@@ -369,6 +378,7 @@ fn run(options: &Options) -> Result<()> {
         profile.name()
     );
     match &etcd {
+        _ if workload.is_some() => {}
         Some(version) => println!("bench: comparing with {version}"),
         None => {
             println!("bench: etcd and etcdctl are not on the PATH: measured without a comparison")
@@ -386,15 +396,22 @@ fn run(options: &Options) -> Result<()> {
         idle_nodes: options.nodes,
         idle_guests: &options.guests,
     };
-    let results = (bench.run)(&request)?;
+    let (results, file_stem) = match workload {
+        Some(workload) => (
+            counts::run(&request, workload, options.counts)?,
+            format!("{}-counts", bench.name),
+        ),
+        None => ((bench.run)(&request)?, bench.name.to_owned()),
+    };
     println!("\n{}", results.table());
-    let path = write(bench, profile, etcd.as_deref(), &results)?;
+    let path = write(bench, &file_stem, profile, etcd.as_deref(), &results)?;
     println!("bench: the samples are in {}", path.display());
     Ok(())
 }
 
 fn write(
     bench: &Bench,
+    file_stem: &str,
     profile: Profile,
     etcd: Option<&str>,
     results: &Results,
@@ -412,7 +429,7 @@ fn write(
         "goals": results.goals_to_json(),
     });
     let folder = workspace_root().join("target/bench");
-    let path = folder.join(format!("{}.json", bench.name));
+    let path = folder.join(format!("{file_stem}.json"));
     fs::create_dir_all(&folder)
         .and_then(|()| fs::write(&path, format!("{report:#}\n")))
         .with_context(|| format!("write {}", path.display()))?;

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use xtask::cluster::{self, Cluster, JoinMode};
 use xtask::{guest, scenarios};
 
-const VM: &str = "db";
+pub(super) const VM: &str = "db";
 /// Each measurement of writes takes this long, which is four points.
 const SECONDS: u32 = 20;
 const RPO: &str = "10s";
@@ -159,14 +159,17 @@ fn set_replicas(cluster: &mut Cluster, count: usize) -> Result<()> {
 }
 
 fn await_replicas(cluster: &mut Cluster, count: usize) -> Result<()> {
-    cluster.wait_for("the replica", |cluster| {
-        let all = replicas(cluster)?;
-        ensure!(
-            all.len() == count && all.iter().all(|replica| replica["bytes_at_risk"] == 0),
-            "the replicas are {all:?}"
-        );
-        Ok(())
-    })
+    cluster.wait_for("the replica", |cluster| check_replicas(cluster, count))
+}
+
+/// Checks that the VM has this many replicas, and that each has all writes.
+pub(super) fn check_replicas(cluster: &Cluster, count: usize) -> Result<()> {
+    let all = replicas(cluster)?;
+    ensure!(
+        all.len() == count && all.iter().all(|replica| replica["bytes_at_risk"] == 0),
+        "the replicas are {all:?}"
+    );
+    Ok(())
 }
 
 /// Starts an S3 server, and makes a first backup there.

@@ -106,6 +106,8 @@ pub enum Tool {
     VirtInstall,
     /// `fio`: measures the disk of a guest.
     Fio,
+    /// `strace`: counts the system calls of a node.
+    Strace,
     /// `npm`, with `node`: runs the checks of the dashboard's pages.
     Npm,
     /// `qemu-system-aarch64`, and the UEFI firmware for its guests.
@@ -213,6 +215,8 @@ pub const ANSIBLE: &[Tool] = &[
 ];
 /// Tools for the benchmark `backup`.
 pub const BACKUP_COMPARATORS: &[Tool] = &[Tool::Restic, Tool::Borg];
+/// Tools for the flag `--counts` of the benchmarks.
+pub const COUNTS: &[Tool] = &[Tool::Strace];
 /// Tools for the benchmark `guest-net`.
 pub const NETWORK_COMPARATORS: &[Tool] = &[Tool::Pasta, Tool::WireguardGo, Tool::Wg];
 /// Tools for the tasks `backups` and `replicas`.
@@ -336,6 +340,7 @@ impl Tool {
             Self::Swtpm => "swtpm",
             Self::VirtInstall => "virt-install",
             Self::Fio => "fio",
+            Self::Strace => "strace",
             Self::Npm => "npm",
             Self::ArmQemu => "qemu-system-aarch64",
             Self::ArmFirmware => "AAVMF",
@@ -395,6 +400,7 @@ impl Tool {
             (Self::VirtInstall, Debian | Ubuntu) => "virtinst",
             (Self::VirtInstall, _) => "virt-install",
             (Self::Fio, _) => "fio",
+            (Self::Strace, _) => "strace",
             (Self::Bindfs, _) => "bindfs",
             (Self::Registry, _) => "docker-registry",
             (Self::Umoci, _) => "umoci",

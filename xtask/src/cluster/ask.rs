@@ -1,6 +1,6 @@
 //! Queries nodes through the `blixard` binary, with a time limit on each command.
 
-use super::{Cluster, PACE, TIMEOUT};
+use super::{Cluster, PACE};
 use crate::{guest, process};
 use anyhow::{Context, Result, bail, ensure};
 use blixard_lab::cluster::Wait;
@@ -11,9 +11,21 @@ use std::thread;
 
 impl Cluster {
     /// Builds a command of the binary under test on a node's host. It runs in the environment of the cluster, without
-    /// the user's own settings for Blixard.
-    pub(super) fn command<S: AsRef<str>>(&self, node: u64, arguments: &[S]) -> Command {
-        let mut command = self.nodes.command(node, &self.binary);
+    /// the user's own settings for Blixard. The words of `wrapper` precede the binary.
+    pub(super) fn command<S: AsRef<str>>(
+        &self,
+        node: u64,
+        wrapper: &[String],
+        arguments: &[S],
+    ) -> Command {
+        let mut command = match wrapper {
+            [] => self.nodes.command(node, &self.binary),
+            [tool, flags @ ..] => {
+                let mut command = self.nodes.command(node, tool.as_ref());
+                command.args(flags).arg(&self.binary);
+                command
+            }
+        };
         command.args(arguments.iter().map(AsRef::as_ref));
         command.env("BLIXARD_CONFIG_DIR", self.state_dir());
         command
@@ -21,7 +33,7 @@ impl Cluster {
 
     /// Builds a command that queries the given node.
     pub fn command_to(&self, node: u64, arguments: &[&str]) -> Command {
-        let mut command = self.command(node, arguments);
+        let mut command = self.command(node, &[], arguments);
         command.env("BLIXARD_NODE_ADDR", self.registry(node));
         command
     }
@@ -106,13 +118,13 @@ impl Cluster {
 
     /// Waits for the end of a command. Returns an error after the time limit, or when the user interrupts the task.
     fn wait_for_command(&self, child: &mut Child) -> Result<ExitStatus> {
-        let mut wait = Wait::begin(TIMEOUT, PACE);
+        let mut wait = Wait::begin(self.timeout, PACE);
         loop {
             if let Some(status) = child.try_wait().context("wait for the command")? {
                 return Ok(status);
             }
             self.interrupt.check()?;
-            ensure!(wait.pause(), "no end within {TIMEOUT:?}");
+            ensure!(wait.pause(), "no end within {:?}", self.timeout);
         }
     }
 

@@ -47,6 +47,10 @@ pub struct Cluster {
     labs: BTreeMap<u64, Arc<Lab>>,
     /// Settings of the nodes, as environment variables.
     settings: Vec<(&'static str, String)>,
+    /// Program and arguments that precede the command of each node. Without any, a node starts directly.
+    wrapper: Vec<String>,
+    /// Longest wait for a command or a condition.
+    timeout: Duration,
     skips_cleanup: bool,
 }
 
@@ -66,6 +70,8 @@ impl Cluster {
             flags: BTreeMap::new(),
             labs: BTreeMap::new(),
             settings: Vec::new(),
+            wrapper: Vec::new(),
+            timeout: TIMEOUT,
             skips_cleanup: false,
         })
     }
@@ -78,6 +84,13 @@ impl Cluster {
     /// Removes an environment variable for nodes that are started later.
     pub fn unset(&mut self, variable: &'static str) {
         self.settings.retain(|(name, _)| *name != variable);
+    }
+
+    /// Runs the nodes that are started later under a tool, and replaces [`TIMEOUT`] for commands and conditions.
+    /// `wrapper` is the tool with its arguments. The tool must become the node, as `env` and `valgrind` do.
+    pub fn run_nodes_under(&mut self, wrapper: Vec<String>, timeout: Duration) {
+        self.wrapper = wrapper;
+        self.timeout = timeout;
     }
 
     /// Assigns a simulated host and a port to a node. The node and the commands that query it then run on that host.
@@ -149,7 +162,7 @@ impl Cluster {
             .with_context(|| format!("there is no node {id}"))?;
         ensure!(!self.nodes.is_started(id), "node {id} runs already");
 
-        let mut command = self.command(id, &flags.arguments(&[]));
+        let mut command = self.command(id, &self.wrapper, &flags.arguments(&[]));
         // The nodes must not open ports on the router of the user's network.
         command.env("BLIXARD_ENABLE_PORT_MAPPING", "false");
         command.envs(self.settings.iter().map(|(name, value)| (name, value)));
@@ -193,7 +206,7 @@ impl Cluster {
     /// Repeats `check` until it succeeds. Returns its last error after the time limit. The wait ends early when a node
     /// has ended by itself or the user interrupts the task.
     pub fn wait_for<T>(&mut self, what: &str, check: impl FnMut(&Self) -> Result<T>) -> Result<T> {
-        self.wait_at_most(TIMEOUT, what, check)
+        self.wait_at_most(self.timeout, what, check)
     }
 
     /// Like [`Self::wait_for`], with another time limit.

@@ -54,6 +54,8 @@ enum Task {
         connections: usize,
         seconds: f64,
     },
+    /// Sends `count` writes, one after the other.
+    Writes { count: u64 },
     /// Writes at a fixed rate.
     Paced(Pace),
     /// Kills a process with SIGKILL, and measures the time until the next write is committed.
@@ -110,6 +112,8 @@ enum Report {
     Failover { ms: f64 },
     /// Time at which the cluster was complete, in milliseconds since the Unix epoch.
     Formation { at_unix_ms: f64 },
+    /// All writes are committed.
+    Written,
     /// The VMs exist.
     Created,
     /// Rate of a stream.
@@ -178,6 +182,7 @@ async fn main() -> anyhow::Result<()> {
             connections,
             seconds,
         } => tasks::load(target()?, operation, clients, connections, seconds).await?,
+        Task::Writes { count } => tasks::writes(target()?, count).await?,
         Task::Paced(pace) => tasks::paced(target()?, pace).await?,
         Task::Failover { kill } => tasks::failover(target()?, kill).await?,
         Task::Formation => tasks::formation(target()?).await?,

@@ -62,6 +62,17 @@ pub(crate) async fn load(
     })
 }
 
+/// Sends `count` writes, one after the other.
+pub(crate) async fn writes(target: &Target, count: u64) -> anyhow::Result<Report> {
+    ensure!(target.members() == 1, "load goes to one member: the leader");
+    let member = target.connect(0).await?;
+    for number in 0..count {
+        let write = member.do_one(Operation::Write, number);
+        write.await.context("send a write")?;
+    }
+    Ok(Report::Written)
+}
+
 /// Writes at a fixed rate.
 pub(crate) async fn paced(target: &Target, pace: Pace) -> anyhow::Result<Report> {
     ensure!(target.members() == 1, "load goes to one member: the leader");
