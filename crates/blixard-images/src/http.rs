@@ -215,6 +215,7 @@ pub(crate) struct Http {
 impl Http {
     pub(crate) fn new(downloader: &Downloader, is_verified: bool) -> anyhow::Result<Self> {
         // This fails if a provider is installed already.
+        #[expect(deprecated, reason = "the successor of ring would be a second library")]
         let _ = rustls::crypto::ring::default_provider().install_default();
         let builder = Client::builder().user_agent(concat!("blixard/", env!("CARGO_PKG_VERSION")));
         let checked = CheckedAddresses::default();

@@ -101,8 +101,7 @@ impl Client {
     }
 
     async fn build(url: &Url, is_direct: bool, certificates: Option<&str>) -> anyhow::Result<Self> {
-        // This fails only if a crypto provider is installed already, which is fine.
-        let _ = rustls::crypto::ring::default_provider().install_default();
+        tls::crypto();
 
         let mut builder = reqwest::Client::builder()
             // A redirect would send the request to an address that no admin has chosen.

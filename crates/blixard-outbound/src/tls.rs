@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use rustls::client::WebPkiServerVerifier;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
@@ -16,6 +17,15 @@ use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme
 struct Verifier {
     given: Vec<CertificateDer<'static>>,
     by_authority: Arc<WebPkiServerVerifier>,
+}
+
+/// Returns the algorithms for TLS. It also makes them the default of the process, which reqwest needs.
+pub fn crypto() -> Arc<CryptoProvider> {
+    #[expect(deprecated, reason = "the successor of ring would be a second library")]
+    let provider = rustls::crypto::ring::default_provider();
+    // This fails only if the process has a default already, which is fine.
+    let _ = provider.clone().install_default();
+    Arc::new(provider)
 }
 
 /// Returns settings that trust only the certificates in a PEM text.
@@ -30,7 +40,7 @@ pub fn trusting(pem: &str) -> io::Result<ClientConfig> {
         .map_err(|_| unreadable())?;
     let mut authorities = RootCertStore::empty();
     authorities.add_parsable_certificates(given.iter().cloned());
-    let by_authority = WebPkiServerVerifier::builder(authorities.into())
+    let by_authority = WebPkiServerVerifier::builder_with_provider(authorities.into(), crypto())
         .build()
         .map_err(|_| unreadable())?;
 
@@ -38,7 +48,9 @@ pub fn trusting(pem: &str) -> io::Result<ClientConfig> {
         given,
         by_authority,
     };
-    Ok(ClientConfig::builder()
+    Ok(ClientConfig::builder_with_provider(crypto())
+        .with_safe_default_protocol_versions()
+        .map_err(io::Error::other)?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_no_client_auth())

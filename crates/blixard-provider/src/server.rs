@@ -102,6 +102,7 @@ fn own_certificate() -> anyhow::Result<(TlsAcceptor, String)> {
     let text = BASE64_NOPAD.encode(certificate.der());
 
     let secret = rustls::pki_types::PrivatePkcs8KeyDer::from(key.serialize_der());
+    #[expect(deprecated, reason = "the successor of ring would be a second library")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = rustls::ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()?

@@ -92,8 +92,7 @@ pub(crate) fn self_signed() -> (rustls::ServerConfig, String) {
     let certificate = request.self_signed(&key).unwrap();
 
     let key = rustls::pki_types::PrivateKeyDer::Pkcs8(key.serialize_der().into());
-    let provider = rustls::crypto::ring::default_provider();
-    let config = rustls::ServerConfig::builder_with_provider(provider.into())
+    let config = rustls::ServerConfig::builder_with_provider(blixard_outbound::tls::crypto())
         .with_safe_default_protocol_versions()
         .unwrap()
         .with_no_client_auth()

@@ -41,8 +41,7 @@ impl Visitor {
     fn send(&self, line: &str, header: &str) -> (BrowserResponse, Stream) {
         let mut roots = RootCertStore::empty();
         roots.add(self.certificate.clone()).unwrap();
-        let config =
-            ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let config = ClientConfig::builder_with_provider(blixard_outbound::tls::crypto());
         let config = config
             .with_safe_default_protocol_versions()
             .unwrap()

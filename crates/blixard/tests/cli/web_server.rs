@@ -57,9 +57,7 @@ impl WebServer {
         env.write("trusted.pem", certified.cert.pem());
         let key =
             rustls::pki_types::PrivateKeyDer::Pkcs8(certified.signing_key.serialize_der().into());
-        let builder = rustls::ServerConfig::builder_with_provider(Arc::new(
-            rustls::crypto::ring::default_provider(),
-        ));
+        let builder = rustls::ServerConfig::builder_with_provider(blixard_outbound::tls::crypto());
         let builder = builder
             .with_safe_default_protocol_versions()
             .unwrap()

@@ -122,7 +122,7 @@ impl Plugin {
         let mut roots = rustls::RootCertStore::empty();
         roots.add(certificate.unwrap().into()).unwrap();
         let key = PrivatePkcs8KeyDer::from(identity.signing_key.serialize_der());
-        let crypto = Arc::new(rustls::crypto::ring::default_provider());
+        let crypto = blixard_outbound::tls::crypto();
         let mut tls = rustls::ClientConfig::builder_with_provider(crypto)
             .with_safe_default_protocol_versions()
             .unwrap()
