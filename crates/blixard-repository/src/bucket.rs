@@ -19,7 +19,7 @@ use object_store::path::Path;
 use object_store::{ObjectStore, ObjectStoreExt, PutPayload, RetryConfig};
 use reqwest::Url;
 
-use crate::{Progress, damaged};
+use crate::{Direction, Pacing, damaged};
 use http::Refusal;
 
 const DEFAULT_REGION: &str = "us-east-1";
@@ -30,6 +30,8 @@ const OUTAGE_MAX: Duration = Duration::from_secs(10 * 60);
 /// Shortest and longest wait between two tries.
 const RETRY_WAIT_MIN: Duration = Duration::from_millis(200);
 const RETRY_WAIT_MAX: Duration = Duration::from_secs(10);
+/// Interval at which a request in progress checks whether its work has to end.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 /// Characters of a server's reason that are shown.
 const REASON_CHARS_MAX: usize = 200;
 
@@ -43,7 +45,7 @@ pub(crate) struct Bucket {
 
 /// Progress of the long work, such as a backup, to which a request belongs. Such a request is retried for up to
 /// `OUTAGE_MAX`. With `None`, it gives up after `QUICK_TRIES_MAX` tries.
-pub(crate) type Waiter<'a> = Option<&'a Progress>;
+pub(crate) type Waiter<'a> = Option<&'a Pacing>;
 
 /// Failure of one try of a request.
 struct Failure {
@@ -61,6 +63,21 @@ fn is_region(text: &str) -> bool {
         && text
             .chars()
             .all(|c| c.is_ascii_alphanumeric() || "_-".contains(c))
+}
+
+/// Waits for a request. Fails when its work has to end meanwhile, because a request to a hung server may take long.
+fn finish_unless_ended<T>(waiter: Waiter, request: impl Future<Output = T>) -> io::Result<T> {
+    let mut request = std::pin::pin!(request);
+    loop {
+        let waiting = async { tokio::time::timeout(CHECK_EVERY, &mut request).await };
+        if let Ok(answer) = tasks::bulk().block_on(waiting) {
+            return Ok(answer);
+        }
+        if let Some(pacing) = waiter {
+            // Advancing by 0 only checks whether the work has to end.
+            pacing.progress().advance(0)?;
+        }
+    }
 }
 
 impl Bucket {
@@ -155,8 +172,9 @@ impl Bucket {
 
     /// Stores an object. Returns true if the bucket keeps it as one of several versions.
     pub(crate) fn put(&self, name: &str, content: Vec<u8>, waiter: Waiter) -> io::Result<bool> {
+        let bytes = content.len() as u64;
         let content = PutPayload::from(content);
-        let stored = self.run(waiter, async || {
+        let stored = self.run_upload(waiter, bytes, async || {
             self.client.put(&self.path(name), content.clone()).await
         })?;
         // A bucket whose versioning is switched off gives the version id "null".
@@ -197,13 +215,26 @@ impl Bucket {
     fn run<T>(
         &self,
         waiter: Waiter,
+        request: impl AsyncFnMut() -> object_store::Result<T>,
+    ) -> io::Result<T> {
+        self.run_upload(waiter, 0, request)
+    }
+
+    /// Repeats a request with a body of `bytes` while its failure is temporary. Each try waits for the rate limit.
+    fn run_upload<T>(
+        &self,
+        waiter: Waiter,
+        bytes: u64,
         mut request: impl AsyncFnMut() -> object_store::Result<T>,
     ) -> io::Result<T> {
         let mut failing_since = None;
         let mut tries = 0;
         loop {
             tries += 1;
-            let failure = match tasks::bulk().block_on(request()) {
+            if let Some(pacing) = waiter.filter(|_| bytes > 0) {
+                pacing.admit(Direction::Up, bytes)?;
+            }
+            let failure = match finish_unless_ended(waiter, request())? {
                 Ok(answer) => return Ok(answer),
                 Err(error) => self.describe(&error),
             };
@@ -214,9 +245,9 @@ impl Bucket {
             let outage = failing_since.get_or_insert_with(Instant::now).elapsed();
             let wait = backoff::after(tries, RETRY_WAIT_MIN, RETRY_WAIT_MAX);
             match waiter {
-                Some(progress) if outage < OUTAGE_MAX => {
+                Some(pacing) if outage < OUTAGE_MAX => {
                     let reason = format!("waiting for the target: {}", failure.error);
-                    progress.wait(wait, &reason)?;
+                    pacing.progress().wait(wait, &reason)?;
                 }
                 None if tries < QUICK_TRIES_MAX => std::thread::sleep(wait),
                 _ => return Err(failure.error),

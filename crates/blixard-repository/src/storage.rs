@@ -37,7 +37,7 @@ impl Storage {
     }
 
     fn waiter(&self) -> Waiter<'_> {
-        self.pacing.get().map(Pacing::progress)
+        self.pacing.get()
     }
 
     fn admit(&self, direction: Direction, bytes: usize) -> io::Result<()> {
@@ -68,7 +68,10 @@ impl Storage {
 
     /// Adds or replaces an object. Its name survives a power loss only after [`Self::sync`].
     pub(crate) fn put(&self, name: &str, content: Vec<u8>) -> io::Result<()> {
-        self.admit(Direction::Up, content.len())?;
+        // A bucket waits for the rate limit before each try.
+        if matches!(self.backend, Backend::Folder(_)) {
+            self.admit(Direction::Up, content.len())?;
+        }
         self.put_version(name, content).map(drop)
     }
 

@@ -23,6 +23,8 @@ pub(super) struct TcpState {
     pub(super) shortest_round_trip: Duration,
     /// True while the receiver lacks a segment, and has later ones.
     pub(super) has_gap: bool,
+    /// True while the kernel repeats a segment after a timeout. The connection may be dead.
+    pub(super) is_stalled: bool,
 }
 
 /// Bytes that were acknowledged, and the round trip of the last one.
@@ -84,10 +86,11 @@ impl Flow {
     }
 
     /// Returns the bytes that count against the window. With at most one segment in flight, there are none: the
-    /// receiver delays its acknowledgement, or does not read. Neither may hold the other connections up.
+    /// receiver delays its acknowledgement, or does not read. Neither that nor a stalled connection may hold the other
+    /// connections up.
     pub(super) fn counted_bytes(&self) -> u64 {
         let bytes = self.unacknowledged_bytes();
-        if bytes <= self.unsent_bytes() + self.segment_bytes() {
+        if self.state.is_stalled || bytes <= self.unsent_bytes() + self.segment_bytes() {
             return 0;
         }
         bytes

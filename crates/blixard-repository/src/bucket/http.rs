@@ -5,6 +5,7 @@ use std::time::Duration;
 use std::{fmt, io};
 
 use async_trait::async_trait;
+use blixard_disks::CHUNK_BYTES;
 use futures::StreamExt;
 use http::header::{PROXY_AUTHORIZATION, USER_AGENT};
 use http::{HeaderValue, Method, StatusCode};
@@ -78,10 +79,6 @@ impl Client {
         certificates: Option<&str>,
         proxies: Matcher,
     ) -> io::Result<Self> {
-        let provider = rustls::crypto::ring::default_provider();
-        // This fails only if rustls has a crypto provider already, which is fine.
-        let _ = provider.clone().install_default();
-
         let tls = match certificates {
             Some(certificates) => blixard_outbound::tls::trusting(certificates)?,
             None => {
@@ -90,8 +87,14 @@ impl Client {
                 if endpoint.is_none_or(|url| url.scheme() != "http") {
                     authorities
                         .add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+                    if authorities.is_empty() {
+                        return Err(io::Error::other(
+                            "this host trusts no certificate authority: install the package ca-certificates, or give \
+                             the server's certificate with --ca-file",
+                        ));
+                    }
                 }
-                ClientConfig::builder_with_provider(provider.into())
+                ClientConfig::builder_with_provider(blixard_outbound::tls::crypto())
                     .with_safe_default_protocol_versions()
                     .map_err(io::Error::other)?
                     .with_root_certificates(authorities)
@@ -135,7 +138,9 @@ impl Client {
 /// Returns the time limit of a request, which has to suffice while the uploads yield as far as they can. Rate limits
 /// need no allowance, because an object waits for them before its request.
 fn time_limit(body_bytes: u64) -> Duration {
-    let sending = Duration::from_secs(body_bytes * UPLOADS_MAX / FLOOR_BYTES_PER_S);
+    // Only chunks are sent at the same time. A larger object, such as their list, has the window for itself.
+    let other_bytes = body_bytes.min(CHUNK_BYTES) * (UPLOADS_MAX - 1);
+    let sending = Duration::from_secs((body_bytes + other_bytes) / FLOOR_BYTES_PER_S);
     REQUEST_TIMEOUT_MIN.max(sending + ANSWER_TIMEOUT)
 }
 

@@ -224,6 +224,7 @@ fn read_state(socket: BorrowedFd<'_>) -> Option<TcpState> {
         smoothed_round_trip: Duration::from_micros(info.tcpi_rtt.into()),
         shortest_round_trip: Duration::from_micros(shortest_us.into()),
         has_gap: info.tcpi_sacked > 0,
+        is_stalled: info.tcpi_retransmits > 0,
     })
 }
 

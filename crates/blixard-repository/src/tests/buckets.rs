@@ -225,3 +225,31 @@ fn a_self_signed_certificate_is_trusted_only_when_it_is_given() {
     target.certificates = Some(certificate);
     write(&open(&target), 1, clock::now(), &[1]).unwrap();
 }
+
+#[test]
+fn each_try_of_an_upload_waits_for_the_rate_limit() {
+    let server = Server::start(None);
+    let store = open(&server.target());
+    let admitted = Arc::new(AtomicU64::new(0));
+    let counted = admitted.clone();
+    store.pace(
+        Pacing::new(&unlimited()).with_rate_limit(move |direction, _| {
+            counted.fetch_add(u64::from(direction == Direction::Up), Ordering::Relaxed);
+        }),
+    );
+
+    // In each backup another request fails, until that request is an upload.
+    for number in 1.. {
+        server.behaviour().requests.clear();
+        server.behaviour().outage = usize::from(number)..usize::from(number) + 1;
+        write(&store, number, clock::now(), &[number.into()]).unwrap();
+
+        let requests = server.behaviour().requests.clone();
+        let uploads = requests.iter().filter(|kind| kind.starts_with("PUT"));
+        assert_eq!(admitted.swap(0, Ordering::Relaxed), uploads.count() as u64);
+        if requests[usize::from(number) - 1].starts_with("PUT") {
+            break;
+        }
+        store.delete(&[id(number)]).unwrap();
+    }
+}
