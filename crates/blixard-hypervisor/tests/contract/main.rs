@@ -10,9 +10,9 @@
 
 mod bench;
 mod host;
+mod idle_guests;
 mod lazy;
 mod leftover;
-mod idle_guests;
 mod live;
 mod points;
 mod qemu;

@@ -31,7 +31,8 @@ use crate::wire::{IdlePoint, Request, Unchanged};
 
 /// Time after which an idle replica syncs anyway. Only a sync compares the stamps of the source and checks the image.
 pub(super) const SYNC_EVERY: Duration = Duration::from_secs(15 * 60);
-/// Time limit of a check, unless the period of one of its replicas is shorter.
+/// Time limit of a check, unless that is more than half the period of one of its replicas. A replica without a
+/// confirmation still has to sync within its RPO, which is two periods.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
@@ -158,7 +159,7 @@ impl IdleReplicas {
 
     /// Checks some replicas of one node, and wakes the steps of those that get no confirmation.
     async fn check(&self, node: NodeId, replicas: Vec<IdleReplica>) {
-        let periods = replicas.iter().map(|replica| replica.schedule.period);
+        let periods = replicas.iter().map(|replica| replica.schedule.period / 2);
         let limit = periods.fold(CHECK_TIMEOUT, Duration::min);
         let confirming = self.confirm(node, replicas.clone(), limit);
         // The sync of each replica meets the same error, and reports it.

@@ -26,7 +26,7 @@ use super::QemuDriver;
 use super::machine::{Machine, PluggedVolume};
 use crate::VmState;
 use crate::driver::GuestError;
-use crate::folder::{DISK_FILE, Folder};
+use crate::folder::{DEPARTURE_FILE, DISK_FILE, Folder};
 use crate::launch::{Launch, Volume};
 use crate::point::{CHUNK_BYTES, FirmwareFile, GuestActivity, Piece, Place, StoredDisk, Tracking};
 use crate::qmp::block::POINT_SLOTS;
@@ -139,7 +139,9 @@ impl QemuDriver {
         let slot = self.point_slots.take(&launch.vm)?;
         // No watch sees the writes to a volume that the guest gets later.
         let has_all_volumes = plugged.len() == launch.volumes.len();
-        let watches = has_all_volumes.then_some(&self.write_watches);
+        // A new watch would lengthen the pause of a guest that migrates.
+        let is_leaving = folder.path().join(DEPARTURE_FILE).exists();
+        let watches = (has_all_volumes && !is_leaving).then_some(&self.write_watches);
         let taken = running::take(&folder, slot, &disks, tracking, watches);
         // A request to stop the guest must not wait for the point.
         drop(locked);
