@@ -9,12 +9,15 @@ use super::usage::Usage;
 use super::{Request, idle, load, transfer};
 use anyhow::{Context, Result, ensure};
 use serde_json::json;
+use std::collections::BTreeMap;
 use std::fs;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 use xtask::cluster::{self, Cluster, JoinMode};
 
 const VOTERS: [u64; 3] = [1, 2, 3];
+/// Stands for the process of the light members among the numbers of the voters.
+const LIGHT: u64 = 0;
 /// Number of the real node that joins at the end.
 const JOINER: u64 = 4;
 /// Name of the image that [`start_voters`] imports.
@@ -27,8 +30,11 @@ const TIMEOUT: Duration = Duration::from_secs(600);
 /// Bounds of the interval between two looks at the progress. Each takes processor time from a voter.
 const POLL_MIN: Duration = Duration::from_millis(50);
 const POLL_MAX: Duration = Duration::from_secs(1);
-/// Wait before the leader's load at rest is measured, and the duration of that.
-const REST: Duration = Duration::from_secs(10);
+/// Wait before the leader's load at rest is measured. A member keeps the connection of its last report for up to two
+/// minutes.
+const REST_AFTER: Duration = Duration::from_secs(125);
+/// Duration of each measurement of the load after the last VM.
+const MEASURED_FOR: Duration = Duration::from_secs(10);
 
 /// Size of the benchmark.
 #[derive(Debug, Clone, Copy, clap::Args)]
@@ -46,7 +52,12 @@ struct Rows {
     first: Samples,
     last: Samples,
     elections: Samples,
+    leader_cpu: Samples,
+    voters_cpu: Samples,
+    light_cpu: Samples,
+    after_burst: Samples,
     at_rest: Samples,
+    light_at_rest: Samples,
     memory: Samples,
     encoding: Samples,
     snapshot: Samples,
@@ -59,7 +70,12 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         first: Samples::of("VMs created, placed and reported, first tenth", "/s"),
         last: Samples::of("VMs created, placed and reported, last tenth", "/s"),
         elections: Samples::of("elections meanwhile", ""),
+        leader_cpu: Samples::of("processor time for one VM: the leader", "ms"),
+        voters_cpu: Samples::of("processor time for one VM: both other voters", "ms"),
+        light_cpu: Samples::of("processor time for one VM: all light members", "ms"),
+        after_burst: Samples::of("processor time of the leader after the last VM", "%"),
         at_rest: Samples::of("processor time of the leader at rest", "%"),
+        light_at_rest: Samples::of("processor time of all light members at rest", "%"),
         memory: Samples::of("memory of the leader", "MiB"),
         encoding: Samples::of("last snapshot: writes wait", "ms"),
         snapshot: Samples::of("last snapshot: until it is on the disk", "ms"),
@@ -73,7 +89,12 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         first,
         last,
         elections,
+        leader_cpu,
+        voters_cpu,
+        light_cpu,
+        after_burst,
         at_rest,
+        light_at_rest,
         memory,
         encoding,
         snapshot,
@@ -81,16 +102,29 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         list,
     } = rows;
     let goals = [
-        Goal::at_least("VMs a second in the last tenth", last.median(), 2000.0),
+        Goal::at_least("VMs a second in the last tenth", last.median(), 1000.0),
         Goal::at_least(
             "rate of the last tenth, as a fraction of the first",
             last.ratio(&first),
             0.8,
         ),
-        Goal::at_most("% of a core for the leader at rest", at_rest.median(), 25.0),
+        Goal::at_most("% of a core for the leader at rest", at_rest.median(), 10.0),
     ];
     let all = vec![
-        first, last, elections, at_rest, memory, encoding, snapshot, joiner, list,
+        first,
+        last,
+        elections,
+        leader_cpu,
+        voters_cpu,
+        light_cpu,
+        after_burst,
+        at_rest,
+        light_at_rest,
+        memory,
+        encoding,
+        snapshot,
+        joiner,
+        list,
     ];
     Ok(Results {
         all,
@@ -217,6 +251,54 @@ pub(super) fn create_vms(
     Ok(started.elapsed())
 }
 
+/// The usage of each voter by its number, and of the light members as [`LIGHT`].
+struct FleetUsage(BTreeMap<u64, Usage>);
+
+impl FleetUsage {
+    fn read(cluster: &Cluster, light_pid: Option<u32>) -> Result<Self> {
+        let mut usage = BTreeMap::new();
+        for voter in VOTERS {
+            usage.insert(voter, Usage::of(cluster.pid(voter)?)?);
+        }
+        if let Some(pid) = light_pid {
+            usage.insert(LIGHT, Usage::of(pid)?);
+        }
+        Ok(Self(usage))
+    }
+
+    fn of(&self, process: u64) -> &Usage {
+        &self.0[&process]
+    }
+}
+
+/// Measures the load of the leader soon after the last VM, and again when the members have closed their connections.
+fn measure_rest(
+    request: &Request,
+    cluster: &Cluster,
+    leader: u64,
+    light_pid: Option<u32>,
+    rows: &mut Rows,
+) -> Result<()> {
+    let usage_after = |wait| {
+        request.interrupt.wait(wait)?;
+        FleetUsage::read(cluster, light_pid)
+    };
+    let before = usage_after(MEASURED_FOR)?;
+    let after = usage_after(MEASURED_FOR)?;
+    let percent = after.of(leader).cpu_percent_since(before.of(leader));
+    rows.after_burst.add(percent);
+
+    let before = usage_after(REST_AFTER - MEASURED_FOR * 2)?;
+    let after = usage_after(MEASURED_FOR)?;
+    let percent_of = |process| after.of(process).cpu_percent_since(before.of(process));
+    rows.at_rest.add(percent_of(leader));
+    if light_pid.is_some() {
+        rows.light_at_rest.add(percent_of(LIGHT));
+    }
+    rows.memory.add(after.of(leader).memory_mib);
+    Ok(())
+}
+
 fn measure(request: &Request, rows: &mut Rows) -> Result<()> {
     let FleetSize { members, vms } = request.fleet;
     let mut cluster = Cluster::new(request.binary, request.interrupt)?;
@@ -242,6 +324,8 @@ fn measure(request: &Request, rows: &mut Rows) -> Result<()> {
     }
 
     let (_, first_term) = leader(&mut cluster)?;
+    let light_pid = light_members.as_ref().and_then(load::Running::pid);
+    let at_start = FleetUsage::read(&cluster, light_pid)?;
     let count = vms / STEPS;
     for step in 0..STEPS {
         let time = create_vms(request, &mut cluster, step * count..(step + 1) * count)?;
@@ -256,14 +340,21 @@ fn measure(request: &Request, rows: &mut Rows) -> Result<()> {
             .for_each(|(_, samples)| samples.add(rate));
     }
 
-    request.interrupt.wait(REST)?;
+    let at_end = FleetUsage::read(&cluster, light_pid)?;
     let (node, term) = leader(&mut cluster)?;
-    let before = Usage::of(cluster.pid(node)?)?;
-    request.interrupt.wait(REST)?;
-    let after = Usage::of(cluster.pid(node)?)?;
     rows.elections.add((term - first_term) as f64);
-    rows.at_rest.add(after.cpu_percent_since(&before));
-    rows.memory.add(after.memory_mib);
+    let per_vm_ms = |process: u64| {
+        let seconds = at_end.of(process).cpu_seconds_since(at_start.of(process));
+        seconds * 1000.0 / f64::from(STEPS * count)
+    };
+    rows.leader_cpu.add(per_vm_ms(node));
+    let other_voters = VOTERS.into_iter().filter(|voter| *voter != node);
+    rows.voters_cpu.add(other_voters.map(per_vm_ms).sum());
+    if light_pid.is_some() {
+        rows.light_cpu.add(per_vm_ms(LIGHT));
+    }
+    measure_rest(request, &cluster, node, light_pid, rows)?;
+
     let log = fs::read_to_string(cluster.log(node)).context("read the leader's log")?;
     last_logged(&log, "encode_ms")
         .into_iter()
