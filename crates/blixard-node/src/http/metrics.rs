@@ -30,7 +30,7 @@ pub(super) fn text(sources: &Sources, readings: Option<&Readings>) -> String {
     let mut now = Registry::with_prefix(PREFIX);
     let view = sources.raft.view();
     group(&mut now, &view);
-    feed(&mut now, sources);
+    feed(&mut now, sources, &view);
     let nodes = sources.raft.read(|state| {
         cluster_contents(
             &mut now,
@@ -73,8 +73,8 @@ fn gauge(registry: &mut Registry, name: &str, help: &str, value: u64) {
     );
 }
 
-/// Adds the ways on which the log reaches the members that do not vote.
-fn feed(now: &mut Registry, sources: &Sources) {
+/// Adds the ways on which the log reaches the members.
+fn feed(now: &mut Registry, sources: &Sources, view: &GroupView) {
     gauge(
         now,
         "raft_direct_learners",
@@ -82,14 +82,15 @@ fn feed(now: &mut Registry, sources: &Sources) {
         sources.raft.direct_learners() as u64,
     );
     let source = Family::<Labels<1>, Gauge>::default();
-    if let Some(node) = sources.raft.log_source() {
+    let leader = view.leader.filter(|leader| *leader != view.node);
+    if let Some(node) = sources.raft.log_source().or(leader) {
         source
             .get_or_create(&[("node", node.to_string().into())])
             .set(1);
     }
     now.register(
         "raft_log_source",
-        "Member that passes the log on to this node, in a large cluster",
+        "Member from which this node gets the log",
         source,
     );
 }

@@ -25,14 +25,14 @@ fn far_config(bench: &Bench, id: u64, voter: &Host) -> NodeConfig {
     bench.config(id, &[LARGE, ("peers", &peer), ("labels", "site=far")])
 }
 
-/// Returns the member from which a node gets the log, unless that is the leader's Raft.
+/// Returns the member from which a node gets the log.
 async fn source_of(config: &NodeConfig) -> Option<u64> {
     let text = metrics(config).await;
     let (_, rest) = text.split_once("\nblixard_raft_log_source{node=\"")?;
     rest.split_once('"')?.0.parse().ok()
 }
 
-/// Waits until the first of these hosts follows a voter, the others follow that host, and the leader serves none.
+/// Waits until the first of these hosts follows a voter, and the others follow that host.
 async fn until_fed_once(site: &[NodeConfig]) {
     let (head, others) = site.split_first().unwrap();
     until("the site to get the log once", async || {
