@@ -567,10 +567,10 @@ pub(crate) fn raft_feeds() -> Examples {
     let sightings = vec![(7_u64, 350_u32, 61_u64), (900, 0, 62)];
     let vote = ((3_u64, Some(1_u64)), true);
     let position = Some((vote, (3_u64, 64_u64), Some(400_u32)));
+    let pull = (63_u64, 62_u64, 3_u64, sightings);
     named([
-        ("pull", postcard(&(63_u64, 62_u64, 3_u64, sightings))),
-        ("status", postcard(&(0_u8, position, true))),
-        ("purged", postcard(&(1_u8, 2_u8))),
+        ("status", postcard(&(&pull, 0_u8, position, true))),
+        ("purged", postcard(&(&pull, 1_u8, 2_u8))),
     ])
 }
 

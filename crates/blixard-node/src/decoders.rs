@@ -114,7 +114,7 @@ pub fn raft_append(bytes: &[u8]) -> Result<Vec<u8>, String> {
     blixard_consensus::reread_append(bytes, 16 << 10).map_err(|error| error.to_string())
 }
 
-/// Decodes a message between two members of which one passes the log on to the other.
+/// Decodes a pull of the log from another member, and the answer to it.
 pub fn raft_feed(bytes: &[u8]) -> Result<Vec<u8>, String> {
     blixard_consensus::reread_feed(bytes).map_err(|error| error.to_string())
 }

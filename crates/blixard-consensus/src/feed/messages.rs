@@ -69,14 +69,8 @@ pub(crate) enum FeedRefusal {
     EarlierTerm,
 }
 
-/// Decodes a frame as a pull and as an offer, and encodes the first that succeeds again. Fuzzing uses this to check the
-/// decoders.
+/// Decodes a pull and the offer that follows it, and encodes both again. Fuzzing uses this to check the decoders.
 #[doc(hidden)]
-pub fn reread_feed(frame: &[u8]) -> io::Result<Vec<u8>> {
-    let offer = decode::<Offer>(frame);
-    let encoded = match decode::<Pull>(frame) {
-        Ok(pull) => postcard::to_stdvec(&pull),
-        Err(_) => postcard::to_stdvec(&offer?),
-    };
-    encoded.map_err(io::Error::other)
+pub fn reread_feed(exchange: &[u8]) -> io::Result<Vec<u8>> {
+    postcard::to_stdvec(&decode::<(Pull, Offer)>(exchange)?).map_err(io::Error::other)
 }
