@@ -259,4 +259,5 @@ impl fmt::Display for Refusal {
 impl Error for Refusal {}
 
 #[cfg(test)]
+#[allow(clippy::unwrap_used)]
 mod tests;

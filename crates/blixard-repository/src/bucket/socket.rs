@@ -234,6 +234,7 @@ fn read_state(_: BorrowedFd<'_>) -> Option<TcpState> {
 }
 
 #[cfg(all(test, target_os = "linux"))]
+#[allow(clippy::unwrap_used)]
 mod tests {
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;
