@@ -30,6 +30,7 @@ const CHARDEVS: &[(&str, &str)] = &[
     ("id=serial0", "stdio,id=serial0,signal=off"),
     ("id=monitor1", "null,id=monitor1"),
     ("id=monitor2", "null,id=monitor2"),
+    ("id=events0", "null,id=events0"),
     ("id=agent0", "null,id=agent0"),
 ];
 /// Prefixes of descriptors in QEMU's arguments: for a file that QEMU opens again, and for the file of a disk.

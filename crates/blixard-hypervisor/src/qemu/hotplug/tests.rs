@@ -66,7 +66,7 @@ impl PausedQemu {
                     .unwrap(),
             )
         });
-        let sockets = ["monitor", "agent", "pause"]
+        let sockets = ["monitor", "agent", "events", "pause"]
             .map(|name| UnixListener::bind(folder.path().join(name)).unwrap().into());
         let fds: Vec<_> = files
             .chain(sockets)
