@@ -102,8 +102,10 @@ impl<E: Environment> Raft<E> {
     /// Returns the member from which the feed brings this node the log.
     #[doc(hidden)]
     pub fn log_source(&self) -> Option<NodeId> {
-        let source = *self.feed.source.lock();
-        source.filter(|_| self.is_fed())
+        if !self.is_fed() {
+            return None;
+        }
+        *self.feed.source.lock()
     }
 
     /// Returns true if the feed shows that a leader with a majority exists, and that this node keeps up with it. That

@@ -117,9 +117,10 @@ impl<'a, E: Environment> Receiver<'a, E> {
 
         self.answered_at = Some(E::now());
         let position = self.position();
-        let entries = position
-            .filter(|_| takes_entries)
-            .and_then(|position| self.entries(next_index, position));
+        let entries = match position {
+            Some(position) if takes_entries => self.entries(next_index, position),
+            _ => None,
+        };
         Ok((position, entries))
     }
 

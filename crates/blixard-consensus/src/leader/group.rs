@@ -21,11 +21,16 @@ pub(super) async fn adapt<E: Environment>(
 ) -> anyhow::Result<()> {
     let reach = reach_of(raft, view);
     let has_feed = raft.members_of_feed().is_some();
-    let candidate = step.as_ref().and_then(next_voter).filter(|_| has_feed);
+    let candidate = match &step {
+        Some(step) if has_feed => next_voter(step),
+        _ => None,
+    };
     leader_term.direct.record(candidate, &reach, now);
 
     let awaits_candidate = candidate.is_some_and(|node| !reach.ready.contains(&node));
-    if let Some(step) = step.filter(|_| !awaits_candidate) {
+    if let Some(step) = step
+        && !awaits_candidate
+    {
         let is_possible = match &step {
             MembershipStep::AddLearners(_) => leader_term.may_add_learners(reach.direct.len(), now),
             // A member that only the feed has served needs no change of the group.
