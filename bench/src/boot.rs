@@ -291,10 +291,10 @@ mod tests {
 
     #[test]
     fn only_descriptors_and_sockets_of_the_guard_are_replaced() {
-        let line = "qemu -m 256M -kernel /proc/self/fd/100 -add-fd fd=101,set=101 -blockdev {/dev/fdset/101} -chardev socket,id=monitor0,fd=0 -chardev socket,id=serial0,fd=1 -chardev socket,id=monitor1,fd=102 -chardev socket,id=agent0,fd=103 -chardev socket,id=monitor2,fd=104";
+        let line = "qemu -m 256M -kernel /proc/self/fd/100 -add-fd fd=101,set=101 -blockdev {/dev/fdset/101} -chardev socket,id=monitor0,fd=0 -chardev socket,id=serial0,fd=1 -chardev socket,id=monitor1,fd=102 -chardev socket,id=agent0,fd=103 -chardev socket,id=monitor2,fd=104 -chardev socket,id=events0,fd=105";
         let files = ["/vmlinuz".into(), "/seed".into()];
         let words = bare_arguments(line.split(' '), &files).unwrap().join(" ");
-        let expected = "qemu -m 256M -kernel /vmlinuz -blockdev {/seed} -chardev null,id=monitor0 -chardev stdio,id=serial0,signal=off -chardev null,id=monitor1 -chardev null,id=agent0 -chardev null,id=monitor2";
+        let expected = "qemu -m 256M -kernel /vmlinuz -blockdev {/seed} -chardev null,id=monitor0 -chardev stdio,id=serial0,signal=off -chardev null,id=monitor1 -chardev null,id=agent0 -chardev null,id=monitor2 -chardev null,id=events0";
         assert_eq!(words, expected);
         assert!(bare_arguments("qemu -serial stdio".split(' '), &[]).is_err());
         assert!(bare_arguments(std::iter::empty(), &[]).is_err());
