@@ -71,8 +71,7 @@ pub fn settings(config: RaftConfig) -> openraft::Config {
         enable_tick: false,
         // A disconnected voter must not raise the term.
         enable_pre_vote: Some(true),
-        // In simulations, a restarted leader that resumed its leadership violated Raft's guarantees. The simulator
-        // keeps that behaviour as the planted bug `leader-restore`.
+        // A restarted leader must not call an election at once, because the others may have a new leader by then.
         enable_leader_restore: Some(false),
         // A host that was restored from an older copy has a shorter log than before. That must not stop the leader, and
         // each later leader in turn. The leader brings such a node up to date and logs a message.

@@ -206,9 +206,10 @@ impl<E: Environment> Raft<E> {
         let leads = self.named_leader() == Some(self.node);
         if let Some(members) = self.members_of_feed() {
             view.learners.extend(members.difference(&view.voters));
-            let others = view.learners.iter().filter(|node| **node != self.node);
-            for node in others.filter(|_| leads) {
-                view.silent_ms.entry(*node).or_default();
+            if leads {
+                for node in view.learners.iter().filter(|node| **node != self.node) {
+                    view.silent_ms.entry(*node).or_default();
+                }
             }
         }
         if leads {

@@ -231,7 +231,9 @@ impl Bucket {
         let mut tries = 0;
         loop {
             tries += 1;
-            if let Some(pacing) = waiter.filter(|_| bytes > 0) {
+            if bytes > 0
+                && let Some(pacing) = waiter
+            {
                 pacing.admit(Direction::Up, bytes)?;
             }
             let failure = match finish_unless_ended(waiter, request())? {

@@ -75,10 +75,6 @@ pub(crate) async fn start(
         Database::builder().create_with_backend(state)?,
         PathBuf::from("state"),
     )?;
-    let mut settings = settings(config);
-    if hooks.planted == Some(Planted::LeaderRestore) {
-        settings.enable_leader_restore = None;
-    }
     let stores = Stores {
         log: log.clone(),
         machine: machine.clone(),
@@ -91,7 +87,7 @@ pub(crate) async fn start(
     };
     let raft = Raft::assemble(
         node,
-        settings,
+        settings(config),
         link,
         stores,
         Applier { machine, hooks },

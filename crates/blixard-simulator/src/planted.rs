@@ -13,8 +13,6 @@ pub enum Planted {
     ForgottenVote,
     /// Reads do not wait for writes that were acknowledged before them.
     StaleRead,
-    /// A restarted leader resumes its old leadership.
-    LeaderRestore,
     /// A follower acknowledges a write without forwarding it.
     DroppedForward,
     /// A write that failed, or whose outcome is unknown, is reported as done.
@@ -69,11 +67,10 @@ pub enum Planted {
 
 impl Planted {
     /// All bugs.
-    pub const ALL: [Self; 29] = [
+    pub const ALL: [Self; 28] = [
         Self::NoFsync,
         Self::ForgottenVote,
         Self::StaleRead,
-        Self::LeaderRestore,
         Self::DroppedForward,
         Self::FailureIsDone,
         Self::TwoBootstraps,
@@ -133,7 +130,6 @@ impl Planted {
             Self::NoFsync => "no-fsync",
             Self::ForgottenVote => "forgotten-vote",
             Self::StaleRead => "stale-read",
-            Self::LeaderRestore => "leader-restore",
             Self::DroppedForward => "dropped-forward",
             Self::FailureIsDone => "failure-is-done",
             Self::TwoBootstraps => "two-bootstraps",
