@@ -6,7 +6,6 @@ use std::time::{Duration, Instant};
 
 use blixard_core::{Change, NodeId, State, VmId};
 
-use super::WRITES_MAX;
 use crate::{Environment, Raft};
 
 /// Most replicated VMs and disks for which a round plans on its own task. A larger plan could delay heartbeats, so it
@@ -48,8 +47,7 @@ impl VmPlanner {
         if self.all_placed.as_ref() == Some(facts) {
             return Vec::new();
         }
-        let placements =
-            facts.on_steady_nodes(|open| state.placements(open).take(WRITES_MAX).collect());
+        let placements = facts.on_steady_nodes(|open| state.schedule_round(open));
         self.all_placed = placements.is_empty().then(|| facts.clone());
         placements
     }

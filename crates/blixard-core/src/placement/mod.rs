@@ -6,12 +6,14 @@
 //! load.rs       the VMs on a node, and the resources that they reserve
 //! pools.rs      the disk space that is needed and left in the pools of a node
 //! fit.rs        whether a node can carry a VM, and how well
-//! schedule.rs   chooses a node for each VM, and explains the choice
+//! chooser.rs    chooses the cheapest node for one VM after the other
+//! schedule.rs   the order of the waiting VMs, their nodes, and the reasons for each choice
 //! refusal.rs    the refusals of this topic
 //! ```
 //!
 //! Uses `cluster`, `disk`, `host`, `image`, `pool`, `vm`.
 
+mod chooser;
 mod fit;
 mod load;
 mod pools;

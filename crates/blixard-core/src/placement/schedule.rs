@@ -8,14 +8,17 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use super::chooser::{Choice, Chooser, Cost, Loads};
 use super::fit::{self, Fit, demand_of};
-use super::load::{Demand, Load};
-use super::pools::volumes_space_for;
 use super::refusal::RefusalReason;
-use crate::host::Fallbacks;
 use crate::state::VmSet;
 use crate::vm::Vm;
 use crate::{NodeId, State, VmId};
+
+/// Most decisions in one round of the leader. They fill four log entries.
+const ROUND_DECISIONS_MAX: usize = 1024;
+/// Most decisions in one round that need a comparison of all nodes. The leader applies nothing while it decides.
+const ROUND_COMPARISONS_MAX: usize = 100;
 
 /// Verdict of the scheduler on one node for one VM.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -74,8 +77,6 @@ pub struct NodeVerdict {
     pub verdict: Verdict,
 }
 
-type Loads<'a> = BTreeMap<NodeId, Load<'a>>;
-
 impl State {
     /// Chooses a node for every VM that is neither placed nor being deleted, if a node can carry it. Returns each such
     /// VM with its node and the epoch of the placement. A VM is placed when it is created, even if it is not to run
@@ -92,16 +93,22 @@ impl State {
         &'a self,
         reachable: &'a BTreeSet<NodeId>,
     ) -> impl Iterator<Item = (VmId, NodeId, u64)> {
-        let waiting = waiting(self);
-        let mut loads = if waiting.is_empty() {
-            Loads::new()
-        } else {
-            self.loads(None)
-        };
-        waiting.into_iter().filter_map(move |vm| {
-            let node = choose(self, vm, &mut loads, reachable)?;
-            Some((vm.id, node, vm.epoch.checked_add(1)?))
-        })
+        choices(self, reachable).filter_map(|(vm, choice)| decision(vm, &choice))
+    }
+
+    /// Returns the first decisions of [`schedule`](Self::schedule): as many as one round of the leader has time for.
+    #[doc(hidden)]
+    pub fn schedule_round(&self, reachable: &BTreeSet<NodeId>) -> Vec<(VmId, NodeId, u64)> {
+        let mut decisions = Vec::new();
+        let mut comparisons = 0;
+        for (vm, choice) in choices(self, reachable) {
+            decisions.extend(decision(vm, &choice));
+            comparisons += usize::from(choice.has_compared);
+            if decisions.len() == ROUND_DECISIONS_MAX || comparisons == ROUND_COMPARISONS_MAX {
+                break;
+            }
+        }
+        decisions
     }
 
     /// Returns the verdicts on all nodes for a VM, in the order of the nodes' ids.
@@ -109,16 +116,16 @@ impl State {
     /// For a VM that is not placed yet, the older waiting VMs get their nodes first, as in
     /// [`schedule`](Self::schedule).
     pub fn explain(&self, vm: &Vm, reachable: &BTreeSet<NodeId>) -> Vec<NodeVerdict> {
-        let mut loads = self.loads(Some(vm));
+        let mut chooser = Chooser::new(self, self.loads(Some(vm)), reachable);
         if vm.placement.is_none() {
             for older in waiting(self)
                 .into_iter()
                 .take_while(|older| older.id != vm.id)
             {
-                choose(self, older, &mut loads, reachable);
+                chooser.choose(older);
             }
         }
-        verdicts(self, vm, &loads, reachable)
+        verdicts(self, vm, chooser.loads(), reachable)
     }
 
     /// Calls `report` with each waiting VM and its verdicts, oldest VM first. The verdicts are those of
@@ -139,10 +146,10 @@ impl State {
         &'a self,
         reachable: &'a BTreeSet<NodeId>,
     ) -> impl Iterator<Item = (&'a Vm, Vec<NodeVerdict>)> {
-        let mut loads = self.loads(None);
+        let mut chooser = Chooser::new(self, self.loads(None), reachable);
         waiting(self).into_iter().map(move |vm| {
-            let verdicts = verdicts(self, vm, &loads, reachable);
-            choose(self, vm, &mut loads, reachable);
+            let verdicts = verdicts(self, vm, chooser.loads(), reachable);
+            chooser.choose(vm);
             (vm, verdicts)
         })
     }
@@ -188,35 +195,26 @@ fn waiting(state: &State) -> Vec<&Vm> {
     waiting
 }
 
-/// Chooses the node for a VM and adds the VM to its load. This is the first node of the [`ranking`](Self::ranking),
-/// found without storing the others: many VMs may wait for long, and each is examined in every round.
-fn choose<'a>(
+/// Returns each waiting VM that a node can carry, with the choice of that node.
+fn choices<'a>(
     state: &'a State,
-    vm: &'a Vm,
-    loads: &mut Loads<'a>,
-    reachable: &BTreeSet<NodeId>,
-) -> Option<NodeId> {
-    let demand = demand_of(state, vm);
-    // Both maps have the same keys.
-    let (_, node) = state
-        .nodes
-        .values()
-        .zip(loads.values())
-        .filter_map(|(node, load)| {
-            let fit = fit::fit(state, node, &demand, load, Some(reachable)).ok()?;
-            Some((cost_on(state, node.id, &demand, fit), node.id))
-        })
-        .min()?;
-    loads.get_mut(&node)?.add(state, vm);
-    Some(node)
+    reachable: &'a BTreeSet<NodeId>,
+) -> impl Iterator<Item = (&'a Vm, Choice)> {
+    let waiting = waiting(state);
+    let loads = if waiting.is_empty() {
+        Loads::new()
+    } else {
+        state.loads(None)
+    };
+    let mut chooser = Chooser::new(state, loads, reachable);
+    waiting
+        .into_iter()
+        .filter_map(move |vm| Some((vm, chooser.choose(vm)?)))
 }
 
-fn cost_on(state: &State, node: NodeId, demand: &Demand<'_>, fit: Fit) -> Cost {
-    Cost {
-        fallbacks: state.fallbacks_on(node, &demand.definition),
-        volumes_mib: volumes_space_for(state, demand.vm, node).total_mib(),
-        fit: fit.cost(demand.definition.placement.strategy),
-    }
+/// Returns the VM with its node and the epoch of the placement.
+fn decision(vm: &Vm, choice: &Choice) -> Option<(VmId, NodeId, u64)> {
+    Some((vm.id, choice.node, vm.epoch.checked_add(1)?))
 }
 
 fn ranking(state: &State, vm: &Vm, loads: &Loads<'_>, reachable: &BTreeSet<NodeId>) -> Ranking {
@@ -232,7 +230,7 @@ fn ranking(state: &State, vm: &Vm, loads: &Loads<'_>, reachable: &BTreeSet<NodeI
         match fit::fit(state, node, &demand, load, Some(reachable)) {
             Ok(fit) => ranking
                 .fits
-                .push((cost_on(state, *id, &demand, fit), *id, fit)),
+                .push((Cost::on(state, *id, &demand, fit), *id, fit)),
             Err(reason) => {
                 ranking.refused.insert(*id, reason);
             }
@@ -240,15 +238,6 @@ fn ranking(state: &State, vm: &Vm, loads: &Loads<'_>, reachable: &BTreeSet<NodeI
     }
     ranking.fits.sort_by_key(|(cost, id, _)| (*cost, *id));
     ranking
-}
-
-/// Cost of a node for a VM. An earlier field outweighs all later ones.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Cost {
-    fallbacks: Fallbacks,
-    /// Size of the volumes that would have to move there.
-    volumes_mib: u64,
-    fit: u64,
 }
 
 /// Nodes for a VM: those that can carry it, best first, and the reasons why the others cannot.

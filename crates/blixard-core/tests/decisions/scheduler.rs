@@ -68,11 +68,11 @@ fn could_carry(state: &State, reachable: &BTreeSet<NodeId>, vm: &Vm, id: NodeId)
         && has_capacity
 }
 
-/// Returns a cluster after random commands, with further vms that wait for a node.
+/// Returns a cluster after random commands, with further vms that wait for a node. Some of those are alike.
 fn any_cluster() -> impl Strategy<Value = State> {
     (
         steps(60),
-        proptest::collection::vec((generator::any_spec(), any::<bool>()), 0..12),
+        proptest::collection::vec((generator::any_spec(), any::<bool>(), 1_usize..4), 0..8),
     )
         .prop_map(|(steps, specs)| {
             let mut state = State::default();
@@ -84,6 +84,9 @@ fn any_cluster() -> impl Strategy<Value = State> {
                 let command = step.command(&state, &mut at);
                 let _ = state.apply(&command);
             }
+            let specs = specs
+                .into_iter()
+                .flat_map(|(spec, start, count)| vec![(spec, start); count]);
             for (index, (mut spec, start)) in (100_u8..).zip(specs) {
                 spec.node = spec.node.filter(|pinned| state.nodes.contains_key(pinned));
                 let name = format!("new-{index}").parse().unwrap();
@@ -251,6 +254,31 @@ fn spread_alternates_between_nodes_and_pack_fills_one() {
         let reachable = all(&state);
         assert_eq!(place(&mut state, &reachable), expected, "{strategy:?}");
     }
+}
+
+#[test]
+fn a_round_places_many_vms_only_if_they_are_alike() {
+    let round_of = |memory_mib: fn(u8) -> u64| {
+        let mut state = cluster_with_copies(3);
+        for node in state.nodes.values_mut() {
+            node.capacity.physical.vcpus = 1000;
+            node.capacity.physical.memory_mib = 1 << 20;
+            node.capacity.physical.disk_mib = 1 << 30;
+        }
+        for index in 0..200 {
+            let memory_mib = memory_mib(index);
+            let spec = VmSpec {
+                memory_mib,
+                ..spec(0)
+            };
+            create(&mut state, index, spec);
+        }
+        let round = state.schedule_round(&all(&state));
+        assert!(state.schedule(&all(&state)).starts_with(&round));
+        round.len()
+    };
+    assert_eq!(round_of(|_| 128), 200);
+    assert_eq!(round_of(|index| 128 + u64::from(index)), 100);
 }
 
 #[test]
