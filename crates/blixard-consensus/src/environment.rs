@@ -59,6 +59,9 @@ pub trait Environment: Debug + Clone + Copy + Default + Eq + Ord + Send + Sync +
     /// Number of members of its site that one source of the feed serves. With 32, two levels hold the largest site.
     const FEED_FAN_OUT: usize = 32;
 
+    /// Time for which a source of the feed can still pass on the entries that it has purged.
+    const PURGED_KEPT_FOR: Duration = Duration::from_secs(30);
+
     /// Reads the monotonic clock.
     fn now() -> Instant;
 

@@ -6,6 +6,7 @@
 mod commit_mark;
 mod disk;
 mod journal;
+mod purged;
 
 use std::collections::VecDeque;
 use std::fmt::Debug;
@@ -30,6 +31,7 @@ use super::settings::APPEND_ENTRIES_MAX;
 pub(super) use commit_mark::LogRequests;
 pub(super) use disk::check_journal;
 use disk::{Change, Disk};
+use purged::PurgedEntries;
 
 /// Maximum number of requests in one batch. It limits how long the first one waits for its fsync.
 const BATCH_MAX: usize = 1024;
@@ -44,6 +46,7 @@ struct Memory {
     committed: Option<LogId>,
     purged: Option<LogId>,
     entries: VecDeque<Entry>,
+    purged_lately: PurgedEntries,
 }
 
 impl Memory {
@@ -113,21 +116,28 @@ impl LogView {
         (agreed, tail)
     }
 
-    /// Index of the first entry that is not purged.
+    /// Index of the first entry that an excerpt can have.
     pub(super) fn first_index(&self) -> u64 {
-        self.memory().first_index()
+        let memory = self.memory();
+        let first_kept = memory.purged_lately.first_index();
+        first_kept.unwrap_or_else(|| memory.first_index())
     }
 
-    /// Returns as many entries of a range as one request may have. Returns `None` if the first one is purged.
+    /// Returns as many entries of a range as one request may have. Returns `None` if the first one is gone.
     pub(super) fn excerpt(&self, first: u64, last: u64) -> Option<Excerpt> {
         let memory = self.memory();
-        let skipped = usize::try_from(first.checked_sub(memory.first_index())?).ok()?;
+        let (before, held) = if first < memory.first_index() {
+            memory.purged_lately.parts()
+        } else {
+            (memory.purged, &memory.entries)
+        };
+        let skipped = usize::try_from(first.checked_sub(held.front()?.index())?).ok()?;
         let previous = match skipped.checked_sub(1) {
-            Some(position) => Some(memory.entries.get(position)?.log_id()),
-            None => memory.purged,
+            Some(position) => Some(held.get(position)?.log_id()),
+            None => before,
         };
         let end = end_of_request(first, last + 1);
-        let wanted = memory.entries.range(skipped..);
+        let wanted = held.range(skipped..);
         let wanted = wanted.take_while(|entry| entry.index() < end);
         let count = count_that_fits(wanted.clone());
         let entries = wanted.take(count).cloned().collect();
@@ -461,10 +471,21 @@ impl<E: Environment> RaftLogStorage<Group<E>> for LogStore<E> {
             let count = usize::try_from((upto.index + 1).saturating_sub(memory.first_index()))
                 .unwrap_or(usize::MAX);
             let count = count.min(memory.entries.len());
-            memory.entries.drain(..count);
-            memory.purged = Some(upto);
+            let removed = memory.entries.drain(..count).collect();
+            let previous = memory.purged.replace(upto);
+            memory.purged_lately.add(previous, removed, upto);
         }
+        E::spawn(forget_purged::<E>(Arc::downgrade(&self.memory), upto.index));
         self.write(Change::Purge(upto)).await
+    }
+}
+
+/// Frees the purged entries through an index when their time is over. They may have a secret that was removed.
+async fn forget_purged<E: Environment>(memory: Weak<RwLock<Memory>>, index: u64) {
+    E::sleep(E::PURGED_KEPT_FOR).await;
+    if let Some(memory) = memory.upgrade() {
+        let mut memory = memory.write().expect("no holder of this lock panics");
+        memory.purged_lately.forget_through(index);
     }
 }
 

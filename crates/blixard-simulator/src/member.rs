@@ -348,6 +348,9 @@ impl Environment for Simulated {
     /// With one receiver for each source, six hosts have a tree of several levels.
     const FEED_FAN_OUT: usize = 1;
 
+    /// Shorter than most faults, so that receivers meet gaps too.
+    const PURGED_KEPT_FOR: Duration = Duration::from_millis(500);
+
     fn has_feed_bug(bug: FeedBug) -> bool {
         current().is_some_and(|process| process.hardware.feed_bug == Some(bug))
     }

@@ -218,3 +218,53 @@ fn a_log_works_without_a_journal_but_ends_when_its_journal_fails() {
     assert_eq!(results([true, true, true]), [true, true, true]);
     assert_eq!(results([false, true, false]), [true, false, false]);
 }
+
+fn id_of(term: u64, index: u64) -> LogId {
+    LogId::new(
+        openraft::vote::leader_id_std::CommittedLeaderId::new(term),
+        index,
+    )
+}
+
+/// Opens a log with the entries 0 to 9 of term 1.
+async fn log_of_ten(dir: &TempDir) -> LogStore<Real> {
+    let mut log = open(&dir.path().join("log.redb"));
+    let entries = (0..10).map(|index| Entry::new_blank(id_of(1, index)));
+    log.blocking_append(entries).await.unwrap();
+    log
+}
+
+/// Returns the index before an excerpt that begins at `first`, and the indexes of its entries.
+fn excerpt_from(log: &LogStore<Real>, first: u64) -> Option<(Option<u64>, Vec<u64>)> {
+    let Excerpt { previous, entries } = log.log_view().excerpt(first, 9)?;
+    let indexes = entries.iter().map(|entry| entry.log_id.index).collect();
+    Some((previous.map(|id| id.index), indexes))
+}
+
+#[tokio::test]
+async fn purged_entries_can_be_passed_on_for_a_while() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = log_of_ten(&dir).await;
+    log.purge(id_of(1, 3)).await.unwrap();
+    log.purge(id_of(1, 6)).await.unwrap();
+    assert_eq!(log.log_view().first_index(), 0);
+    assert_eq!(excerpt_from(&log, 2), Some((Some(1), vec![2, 3, 4, 5, 6])));
+    assert_eq!(excerpt_from(&log, 7), Some((Some(6), vec![7, 8, 9])));
+    assert_eq!(log.try_get_log_entries(0..7).await.unwrap(), []);
+
+    log.memory_mut().purged_lately.forget_through(3);
+    assert_eq!(log.log_view().first_index(), 4);
+    assert_eq!(excerpt_from(&log, 3), None);
+    assert_eq!(excerpt_from(&log, 4), Some((Some(3), vec![4, 5, 6])));
+}
+
+#[tokio::test]
+async fn entries_that_a_snapshot_has_replaced_are_not_passed_on() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = log_of_ten(&dir).await;
+    log.purge(id_of(1, 3)).await.unwrap();
+    log.purge(id_of(2, 8)).await.unwrap();
+    assert_eq!(log.log_view().first_index(), 9);
+    assert_eq!(excerpt_from(&log, 2), None);
+    assert_eq!(excerpt_from(&log, 5), None);
+}
