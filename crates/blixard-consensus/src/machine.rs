@@ -565,13 +565,15 @@ impl<E: Environment> RaftStateMachine<Group<E>> for Machine<E> {
     }
 
     /// Returns `None` to defer a snapshot. A snapshot costs time for each VM, so a large state gets one only after as
-    /// many commands as it has VMs. A large group gets few snapshots too: after each, the leader has to send it to
-    /// every learner whose position in the log it is still searching for.
+    /// many commands as it has VMs. A large cluster gets few snapshots too: each shortens the log, and the leader has to
+    /// send it to every member that then lacks entries.
     async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<Self> {
         let (vms, applied) =
             self.read_with_index(|state, applied| (state.vms.len() as u64, applied));
         let mut progress = self.progress_mut();
-        let members = progress.membership.membership().nodes().count();
+        // The members of the feed are in the state, but not in the Raft group.
+        let in_group = progress.membership.membership().nodes().count();
+        let members = in_group.max(self.members().0.len());
         let for_vms = if vms > LARGE_STATE_VMS { vms } else { 0 };
         let for_members = if members > LARGE_MEMBERS {
             ENTRIES_PER_MEMBER * members as u64

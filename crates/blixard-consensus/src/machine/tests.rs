@@ -91,6 +91,26 @@ async fn a_large_group_writes_fewer_snapshots() {
 }
 
 #[tokio::test]
+async fn members_outside_of_the_raft_group_defer_snapshots_too() {
+    use crate::testing;
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("state.redb");
+    let mut machine = Machine::<Real>::open(Database::create(&path).unwrap(), path).unwrap();
+    let mut state = State::default();
+    for id in (1..=100).map(NodeId) {
+        let node = testing::node(id, testing::absent(), "0.5.0");
+        state.nodes.insert(id, node);
+    }
+    machine.members.replace(&state);
+
+    for (applied, is_due) in [(4999, false), (5000, true)] {
+        machine.progress_mut().applied = meta(applied).last_log_id;
+        let builder = machine.try_create_snapshot_builder(false).await;
+        assert_eq!(builder.is_some(), is_due, "{applied}");
+    }
+}
+
+#[tokio::test]
 async fn reading_a_snapshot_writes_nothing() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("state.redb");
