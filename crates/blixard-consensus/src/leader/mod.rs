@@ -39,8 +39,8 @@ const FOLLOWER_TICK: Duration = Duration::from_secs(5);
 const GATHER: Duration = Duration::from_millis(10);
 /// Maximum log lag of a learner that counts as caught up: a few batches, which it applies at once.
 const CAUGHT_UP_ENTRIES: u64 = 200;
-/// Maximum number of decisions of one kind that a round writes. The next rounds decide the others again, by what is
-/// known then.
+/// Maximum number of decisions of one kind that a round writes as entries of their own. The next rounds decide the
+/// others again, by what is known then.
 const WRITES_MAX: usize = 100;
 
 /// Returns the nodes that may receive VMs, or `None` while a new leader still waits for answers. A node without an
@@ -154,6 +154,10 @@ async fn place<E: Environment>(
     let mut together = Vec::new();
     let mut alone = Vec::new();
     for (id, node, epoch) in placements {
+        if alone.len() == WRITES_MAX {
+            // Later placements count on the earlier ones, so the next round decides all the rest.
+            break;
+        }
         let change = Change::PlaceVm { id, node, epoch };
         match raft.trace_of(id) {
             None if has_batches => together.push(decision::<E>(leader, change)),
