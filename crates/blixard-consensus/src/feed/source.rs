@@ -18,6 +18,10 @@ use crate::{Raft, log};
 /// Shortest time between two answers with entries, unless the receiver is catching up. The entries of this time share
 /// their packets and the receiver's flush. A single write is not delayed.
 const GATHER: Duration = Duration::from_millis(50);
+/// The same time in a burst of writes. Packets to its receivers would otherwise be most of a source's work.
+const GATHER_IN_BURST: Duration = Duration::from_millis(200);
+/// Longest mean time between two entries of a burst: 400 entries a second.
+const BURST_INTERVAL_MAX: Duration = Duration::from_micros(2500);
 /// Time limit for a receiver to take an answer, and to pull again. It writes the entries to its disk in between.
 const RECEIVER_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -83,6 +87,8 @@ struct Receiver<'a, E: Environment> {
     answered_at: Option<Instant>,
     /// Earliest time for the next entries.
     gathers_until: Instant,
+    /// Length of the wait that ends at `gathers_until`.
+    gathers_for: Duration,
 }
 
 impl<'a, E: Environment> Receiver<'a, E> {
@@ -92,6 +98,7 @@ impl<'a, E: Environment> Receiver<'a, E> {
             node,
             answered_at: None,
             gathers_until: E::now(),
+            gathers_for: GATHER,
         }
     }
 
@@ -178,7 +185,8 @@ impl<'a, E: Environment> Receiver<'a, E> {
             .excerpt(next_index, position.applied.index)?;
         let last = entries.last()?.log_id;
         if last == position.applied {
-            self.gathers_until = E::now() + GATHER;
+            self.gathers_for = gathering_after(entries.len(), self.gathers_for);
+            self.gathers_until = E::now() + self.gathers_for;
         }
         Some(AppendEntriesRequest {
             vote: position.vote,
@@ -189,9 +197,35 @@ impl<'a, E: Environment> Receiver<'a, E> {
     }
 }
 
+/// Returns the time for which a source gathers entries, after it has gathered `count` of them for `last`.
+fn gathering_after(count: usize, last: Duration) -> Duration {
+    let count = u32::try_from(count).unwrap_or(u32::MAX);
+    if BURST_INTERVAL_MAX * count >= last {
+        GATHER_IN_BURST
+    } else {
+        GATHER
+    }
+}
+
 async fn sleep_until<E: Environment>(time: Instant) {
     let wait = time.saturating_duration_since(E::now());
     if !wait.is_zero() {
         E::sleep(wait).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_burst_begins_and_ends_at_the_same_rate() {
+        let after = |per_second: u32, last: Duration| {
+            gathering_after((last * per_second).as_secs() as usize, last)
+        };
+        for last in [GATHER, GATHER_IN_BURST] {
+            assert_eq!(after(300, last), GATHER);
+            assert_eq!(after(400, last), GATHER_IN_BURST);
+        }
     }
 }
