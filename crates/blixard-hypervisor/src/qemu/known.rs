@@ -95,8 +95,10 @@ impl KnownGuests {
             return read();
         };
         let mut guests = self.current(inotify);
+        let mut still_runs = false;
         if let Some(known) = guests.by_vm.get(vm) {
-            if known.read_at.elapsed() < AGE_MAX && !known.guard.wait(Duration::ZERO) {
+            still_runs = !known.guard.wait(Duration::ZERO);
+            if still_runs && known.read_at.elapsed() < AGE_MAX {
                 return Some(known.observation.clone());
             }
             guests.by_vm.remove(vm);
@@ -104,9 +106,11 @@ impl KnownGuests {
         drop(guests);
 
         // Only running guests get a watch. A host may have more stopped VMs than a user has watches.
-        let first = read()?;
-        if !matches!(first.vm.state, VmState::Running(_)) {
-            return Some(first);
+        if !still_runs {
+            let first = read()?;
+            if !matches!(first.vm.state, VmState::Running(_)) {
+                return Some(first);
+            }
         }
         self.read_and_remember(inotify, vm, folder, read)
     }
