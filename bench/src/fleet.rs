@@ -4,7 +4,7 @@
 //! `--members 3` there are none, and the fake driver runs the VMs on the voters. The VMs are created in ten steps, so
 //! that a cost that grows with their number shows.
 
-use super::samples::{Goal, Results, Samples};
+use super::samples::{Goal, Results};
 use super::usage::Usage;
 use super::{Request, idle, load, transfer};
 use anyhow::{Context, Result, ensure};
@@ -35,6 +35,10 @@ const POLL_MAX: Duration = Duration::from_secs(1);
 const REST_AFTER: Duration = Duration::from_secs(125);
 /// Duration of each measurement of the load after the last VM.
 const MEASURED_FOR: Duration = Duration::from_secs(10);
+/// Names of the rows that have goals.
+const FIRST_RATE: &str = "VMs created, placed and reported, first tenth";
+const LAST_RATE: &str = "VMs created, placed and reported, last tenth";
+const AT_REST: &str = "processor time of the leader at rest";
 
 /// Size of the benchmark.
 #[derive(Debug, Clone, Copy, clap::Args)]
@@ -47,89 +51,25 @@ pub(super) struct FleetSize {
     vms: u32,
 }
 
-/// The samples of all runs.
-struct Rows {
-    first: Samples,
-    last: Samples,
-    elections: Samples,
-    leader_cpu: Samples,
-    voters_cpu: Samples,
-    light_cpu: Samples,
-    after_burst: Samples,
-    at_rest: Samples,
-    light_at_rest: Samples,
-    memory: Samples,
-    encoding: Samples,
-    snapshot: Samples,
-    joiner: Samples,
-    list: Samples,
-}
-
 pub(super) fn run(request: &Request) -> Result<Results> {
-    let mut rows = Rows {
-        first: Samples::of("VMs created, placed and reported, first tenth", "/s"),
-        last: Samples::of("VMs created, placed and reported, last tenth", "/s"),
-        elections: Samples::of("elections meanwhile", ""),
-        leader_cpu: Samples::of("processor time for one VM: the leader", "ms"),
-        voters_cpu: Samples::of("processor time for one VM: both other voters", "ms"),
-        light_cpu: Samples::of("processor time for one VM: all light members", "ms"),
-        after_burst: Samples::of("processor time of the leader after the last VM", "%"),
-        at_rest: Samples::of("processor time of the leader at rest", "%"),
-        light_at_rest: Samples::of("processor time of all light members at rest", "%"),
-        memory: Samples::of("memory of the leader", "MiB"),
-        encoding: Samples::of("last snapshot: writes wait", "ms"),
-        snapshot: Samples::of("last snapshot: until it is on the disk", "ms"),
-        joiner: Samples::of("a new node has caught up", "s"),
-        list: Samples::of("`vm list`", "s"),
-    };
+    let mut results = Results::default();
     for _ in 0..request.runs {
-        measure(request, &mut rows)?;
+        measure(request, &mut results)?;
     }
-    let Rows {
-        first,
-        last,
-        elections,
-        leader_cpu,
-        voters_cpu,
-        light_cpu,
-        after_burst,
-        at_rest,
-        light_at_rest,
-        memory,
-        encoding,
-        snapshot,
-        joiner,
-        list,
-    } = rows;
+
+    let [first, last, at_rest] = [FIRST_RATE, LAST_RATE, AT_REST].map(|row| results.median_of(row));
+    let fraction = last.zip(first).map(|(last, first)| last / first);
     let goals = [
-        Goal::at_least("VMs a second in the last tenth", last.median(), 1000.0),
+        Goal::at_least("VMs a second in the last tenth", last, 1000.0),
         Goal::at_least(
             "rate of the last tenth, as a fraction of the first",
-            last.ratio(&first),
+            fraction,
             0.8,
         ),
-        Goal::at_most("% of a core for the leader at rest", at_rest.median(), 10.0),
+        Goal::at_most("% of a core for the leader at rest", at_rest, 10.0),
     ];
-    let all = vec![
-        first,
-        last,
-        elections,
-        leader_cpu,
-        voters_cpu,
-        light_cpu,
-        after_burst,
-        at_rest,
-        light_at_rest,
-        memory,
-        encoding,
-        snapshot,
-        joiner,
-        list,
-    ];
-    Ok(Results {
-        all,
-        goals: goals.into_iter().flatten().collect(),
-    })
+    results.goals.extend(goals.into_iter().flatten());
+    Ok(results)
 }
 
 /// Returns the leader and its term.
@@ -277,7 +217,7 @@ fn measure_rest(
     cluster: &Cluster,
     leader: u64,
     light_pid: Option<u32>,
-    rows: &mut Rows,
+    results: &mut Results,
 ) -> Result<()> {
     let usage_after = |wait| {
         request.interrupt.wait(wait)?;
@@ -286,20 +226,28 @@ fn measure_rest(
     let before = usage_after(MEASURED_FOR)?;
     let after = usage_after(MEASURED_FOR)?;
     let percent = after.of(leader).cpu_percent_since(before.of(leader));
-    rows.after_burst.add(percent);
+    results.add(
+        "processor time of the leader after the last VM",
+        "%",
+        percent,
+    );
 
     let before = usage_after(REST_AFTER - MEASURED_FOR * 2)?;
     let after = usage_after(MEASURED_FOR)?;
     let percent_of = |process| after.of(process).cpu_percent_since(before.of(process));
-    rows.at_rest.add(percent_of(leader));
+    results.add(AT_REST, "%", percent_of(leader));
     if light_pid.is_some() {
-        rows.light_at_rest.add(percent_of(LIGHT));
+        results.add(
+            "processor time of all light members at rest",
+            "%",
+            percent_of(LIGHT),
+        );
     }
-    rows.memory.add(after.of(leader).memory_mib);
+    results.add("memory of the leader", "MiB", after.of(leader).memory_mib);
     Ok(())
 }
 
-fn measure(request: &Request, rows: &mut Rows) -> Result<()> {
+fn measure(request: &Request, results: &mut Results) -> Result<()> {
     let FleetSize { members, vms } = request.fleet;
     let mut cluster = Cluster::new(request.binary, request.interrupt)?;
     start_voters(&mut cluster)?;
@@ -334,38 +282,53 @@ fn measure(request: &Request, rows: &mut Rows) -> Result<()> {
             "bench: up to {} VMs: {rate:.0} a second",
             (step + 1) * count
         );
-        [(0, &mut rows.first), (STEPS - 1, &mut rows.last)]
-            .into_iter()
-            .filter(|(measured_step, _)| *measured_step == step)
-            .for_each(|(_, samples)| samples.add(rate));
+        if step == 0 {
+            results.add(FIRST_RATE, "/s", rate);
+        } else if step == STEPS - 1 {
+            results.add(LAST_RATE, "/s", rate);
+        }
     }
 
     let at_end = FleetUsage::read(&cluster, light_pid)?;
     let (node, term) = leader(&mut cluster)?;
-    rows.elections.add((term - first_term) as f64);
+    results.add("elections meanwhile", "", (term - first_term) as f64);
     let per_vm_ms = |process: u64| {
         let seconds = at_end.of(process).cpu_seconds_since(at_start.of(process));
         seconds * 1000.0 / f64::from(STEPS * count)
     };
-    rows.leader_cpu.add(per_vm_ms(node));
+    results.add(
+        "processor time for one VM: the leader",
+        "ms",
+        per_vm_ms(node),
+    );
     let other_voters = VOTERS.into_iter().filter(|voter| *voter != node);
-    rows.voters_cpu.add(other_voters.map(per_vm_ms).sum());
+    results.add(
+        "processor time for one VM: both other voters",
+        "ms",
+        other_voters.map(per_vm_ms).sum(),
+    );
     if light_pid.is_some() {
-        rows.light_cpu.add(per_vm_ms(LIGHT));
+        results.add(
+            "processor time for one VM: all light members",
+            "ms",
+            per_vm_ms(LIGHT),
+        );
     }
-    measure_rest(request, &cluster, node, light_pid, rows)?;
+    measure_rest(request, &cluster, node, light_pid, results)?;
 
     let log = fs::read_to_string(cluster.log(node)).context("read the leader's log")?;
-    last_logged(&log, "encode_ms")
-        .into_iter()
-        .for_each(|ms| rows.encoding.add(ms));
-    last_logged(&log, "total_ms")
-        .into_iter()
-        .for_each(|ms| rows.snapshot.add(ms));
+    for (field, what) in [
+        ("encode_ms", "last snapshot: writes wait"),
+        ("total_ms", "last snapshot: until it is on the disk"),
+    ] {
+        if let Some(ms) = last_logged(&log, field) {
+            results.add(what, "ms", ms);
+        }
+    }
 
     let started = Instant::now();
     let listed = cluster.ask(node, &["vm", "list"])?.lines().count() - 1;
-    rows.list.add(started.elapsed().as_secs_f64());
+    results.add("`vm list`", "s", started.elapsed().as_secs_f64());
     ensure!(
         listed == (STEPS * count) as usize,
         "`vm list` shows {listed} VMs"
@@ -374,7 +337,11 @@ fn measure(request: &Request, rows: &mut Rows) -> Result<()> {
     let started = Instant::now();
     cluster.start(JOINER, &JoinMode::Peer(1))?;
     wait_until_running(&mut cluster, JOINER, STEPS * count)?;
-    rows.joiner.add(started.elapsed().as_secs_f64());
+    results.add(
+        "a new node has caught up",
+        "s",
+        started.elapsed().as_secs_f64(),
+    );
     drop(light_members);
     cluster.shut_down()
 }

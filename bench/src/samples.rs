@@ -146,6 +146,22 @@ pub(super) struct Results {
 }
 
 impl Results {
+    /// Adds a value to the samples with this name. New samples come last.
+    pub(super) fn add(&mut self, what: &str, unit: &'static str, value: f64) {
+        let known = self.all.iter().position(|samples| samples.what == what);
+        let position = known.unwrap_or_else(|| {
+            self.all.push(Samples::of(what, unit));
+            self.all.len() - 1
+        });
+        self.all[position].add(value);
+    }
+
+    /// Returns the median of the samples with this name.
+    pub(super) fn median_of(&self, what: &str) -> Option<f64> {
+        let mut all = self.all.iter();
+        all.find(|samples| samples.what == what)?.median()
+    }
+
     /// Formats the samples and then the goals, one per line.
     pub(super) fn table(&self) -> String {
         let names = self
