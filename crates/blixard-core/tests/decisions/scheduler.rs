@@ -257,7 +257,7 @@ fn spread_alternates_between_nodes_and_pack_fills_one() {
 }
 
 #[test]
-fn a_round_places_many_vms_only_if_they_are_alike() {
+fn a_round_decides_on_many_vms_only_if_they_are_alike() {
     let round_of = |memory_mib: fn(u8) -> u64| {
         let mut state = cluster_with_copies(3);
         for node in state.nodes.values_mut() {
