@@ -91,6 +91,8 @@ impl LightMembers {
         transport.serve(vec![
             (Protocol::Raft, serve),
             (Protocol::Documents, documents),
+            // Voters ask for the clock. After a refused dial, they would search for a route through other members.
+            (Protocol::Peer, handler(|_| async {})),
         ]);
         tokio::spawn(self.clone().report(node, transport.clone(), placed));
         if let Some(source) = self.voters.get(&self.sources[&node]) {
