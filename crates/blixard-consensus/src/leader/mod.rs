@@ -32,6 +32,8 @@ use vm_plan::VmFacts;
 
 /// Maximum wait between two rounds of the leader. Nodes that have stopped answering are noticed only in a round.
 const TICK: Duration = Duration::from_millis(250);
+/// The same wait in a large cluster. Each round looks at all members, and their news takes a second to arrive anyway.
+const LARGE_TICK: Duration = Duration::from_secs(1);
 /// Maximum wait of a node that does not lead. The watchdog expects this loop to keep running on every node.
 const FOLLOWER_TICK: Duration = Duration::from_secs(5);
 /// Minimum wait between two rounds. Changes in this time are handled together, which saves work when there are many
@@ -113,7 +115,9 @@ async fn run_rounds<E: Environment>(raft: &Raft<E>, metrics: &Metrics) {
                 () = raft.group_changed(), if awaits_learners => {}
             }
         };
-        let _ = E::timeout(TICK, change_or_caught_up).await;
+        let is_large = view.learners.len() > LARGE_MEMBERS;
+        let tick = if is_large { LARGE_TICK } else { TICK };
+        let _ = E::timeout(tick, change_or_caught_up).await;
     }
 }
 
