@@ -76,9 +76,13 @@ fn members(world: &World) -> Vec<(u64, Raft)> {
         .collect()
 }
 
+/// Returns the leader of the latest term. `is_leader` would not do: it compares times of the host's clock with this
+/// task's clock, and the two drift apart.
 fn leader(world: &World) -> Option<(u64, Raft)> {
-    let mut members = members(world).into_iter();
-    members.find(|(_, raft)| raft.view().is_leader())
+    let members = members(world).into_iter();
+    // Only a leader knows how far the members match its log.
+    let leaders = members.filter(|(_, raft)| !raft.view().matched.is_empty());
+    leaders.max_by_key(|(_, raft)| raft.view().term)
 }
 
 fn serves_only_voters(leader: &Raft) -> bool {
