@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::executor;
+use super::member::is_elected;
 use super::network::NetworkConditions;
 use super::node::{self, StartMode};
 use super::world::{World, id};
@@ -138,7 +139,7 @@ pub(crate) async fn transfer_leadership_to(world: &Arc<World>, to: u64) {
         let Some((raft, process)) = world.raft_of(number) else {
             continue;
         };
-        if raft.view().is_leader() && number != to && raft.view().voters.contains(&id(to)) {
+        if is_elected(&raft) && number != to && raft.view().voters.contains(&id(to)) {
             let handing =
                 process.spawn(async move { raft.transfer_leadership(id(to)).await.is_ok() });
             let _ = executor::timeout(Duration::from_secs(1), handing).await;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use blixard_core::{Change, TokenId};
 
 use super::executor;
-use super::member::Raft;
+use super::member::{Raft, is_elected};
 use super::node::{self, DIRECT_MEMBERS, propose_once};
 use super::world::{World, id};
 
@@ -76,12 +76,10 @@ fn members(world: &World) -> Vec<(u64, Raft)> {
         .collect()
 }
 
-/// Returns the leader of the latest term. `is_leader` would not do: it compares times of the host's clock with this
-/// task's clock, and the two drift apart.
+/// Returns the leader of the latest term.
 fn leader(world: &World) -> Option<(u64, Raft)> {
     let members = members(world).into_iter();
-    // Only a leader knows how far the members match its log.
-    let leaders = members.filter(|(_, raft)| !raft.view().matched.is_empty());
+    let leaders = members.filter(|(_, raft)| is_elected(raft));
     leaders.max_by_key(|(_, raft)| raft.view().term)
 }
 

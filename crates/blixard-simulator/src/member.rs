@@ -99,6 +99,13 @@ pub(crate) async fn start(
     Ok(raft)
 }
 
+/// Returns true if a node takes itself for the leader. Tasks outside of its process need this in place of `is_leader`,
+/// which would compare times of the node's clock with their own clock. The two drift apart.
+pub(crate) fn is_elected(raft: &Raft) -> bool {
+    // Only a leader knows how far the members match its log.
+    !raft.view().matched.is_empty()
+}
+
 /// The log, with an optional bug.
 #[derive(Clone)]
 struct FaultyLog {

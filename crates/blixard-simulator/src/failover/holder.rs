@@ -11,7 +11,7 @@ use blixard_core::{
 use futures::future::BoxFuture;
 
 use crate::guards;
-use crate::member::Raft;
+use crate::member::{Raft, is_elected};
 use crate::node::propose_once;
 use crate::planted::Planted;
 use crate::runtime;
@@ -51,7 +51,7 @@ impl Host {
         let leads = |number: &u64| {
             self.world
                 .raft_of(*number)
-                .is_some_and(|(raft, _)| raft.view().is_leader())
+                .is_some_and(|(raft, _)| is_elected(&raft))
         };
         let leader = self.world.numbers().into_iter().find(leads)?;
         let node = id(self.number);
