@@ -71,6 +71,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             ],
         )?;
     }
+    ask(&cluster, "vm delete rescue")?;
     cluster.shut_down()?;
 
     let goal = Goal::at_most("most MiB for one file", fetched.max(), FETCHED_MIB_MAX);
