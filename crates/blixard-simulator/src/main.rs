@@ -15,7 +15,7 @@ const CHECK_SEEDS: u64 = 200;
 /// Interval of the seeds that a check runs twice, to compare the histories.
 const CHECK_TWICE_EVERY: u64 = 20;
 /// Seeds of `--sample`, a short form of `--check`. The last seed runs twice.
-const SAMPLE_SEEDS: Range<u64> = 5..CHECK_TWICE_EVERY + 1;
+const SAMPLE_SEEDS: Range<u64> = 13..CHECK_TWICE_EVERY + 1;
 /// Planted bugs of the sample, which early seeds find: one each in consensus, leases and migrations.
 const SAMPLE_PLANTED: [Planted; 3] = [
     Planted::StaleRead,

@@ -187,7 +187,7 @@ pub(super) const CHECKS: &[Step] = &[
     },
     Step {
         name: "browser",
-        run: |inputs| run_tests(inputs, Selection::deep("binary(browser)")),
+        run: |inputs| run_tests(inputs, Selection::deep(&guests::of_browser())),
         advice: "target/tmp has a screenshot of each page",
     },
     Step {

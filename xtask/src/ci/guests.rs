@@ -1,4 +1,4 @@
-//! Divides the tests with real guests between the gate and the deep checks.
+//! Divides the tests with real guests or a browser between the gate and the deep checks.
 //!
 //! A test that no table names runs in `cargo xtask test`. So each test belongs to exactly one step.
 
@@ -25,7 +25,7 @@ const fn contract(prefixes: &'static [&'static str]) -> Tests {
     }
 }
 
-/// The tests of the main promises, which the gate runs. All tests about data and about running at most once stay here.
+/// The tests of the main promises, which the gate runs unless [`OTHERS`] names them.
 const PROMISES: &[Tests] = &[
     // A VM runs at most once, and comes back after the loss of its host.
     e2e(&[
@@ -43,7 +43,6 @@ const PROMISES: &[Tests] = &[
         "backups::a_schedule_",
         "backups::projects_",
         "container_settings::a_container_",
-        "container_updates::",
         "disks::imported_disks_",
         "hardware::the_state_of_a_tpm_",
         "lost_copies::",
@@ -82,6 +81,7 @@ const OTHERS: &[Tests] = &[e2e(&[
     "access::",
     "boot::",
     "container_settings::run_prints_",
+    "container_updates::",
     "dashboard::",
     "firmware::",
     "guest_network::a_host_without_a_router_",
@@ -99,6 +99,9 @@ const OTHERS: &[Tests] = &[e2e(&[
     "hosts::the_test_of_a_host_",
     "lifecycle::unresponsive_guests_",
     "logins::a_wait_",
+    "lost_copies::operations::",
+    "lost_copies::policies::",
+    "lost_copies::work_in_upgrades::",
     "mobility::consoles_",
     "moves::a_guest_keeps_its_memory_",
     "moves::nodes::a_connection_lasts_",
@@ -106,14 +109,32 @@ const OTHERS: &[Tests] = &[e2e(&[
     "tunnels::",
 ])];
 
-/// Returns nextest's filter for the tests without guests.
+/// The tests of single parts of the dashboard, which the deep check `browser` runs. The gate walks through all pages.
+const DASHBOARD: &[Tests] = &[Tests {
+    program: "blixard::cli",
+    prefixes: &[
+        "dashboard_containers::",
+        "dashboard_forms::",
+        "dashboard_help::",
+        "dashboard_outage::",
+        "dashboard_trash::",
+    ],
+}];
+
+/// Returns nextest's filter for the tests of `cargo xtask test`.
 pub(super) fn without_guests() -> String {
-    format!("not ({} or {})", filter(PROMISES), filter(OTHERS))
+    let named = [PROMISES, OTHERS, DASHBOARD].map(filter).join(" or ");
+    format!("not ({named})")
+}
+
+/// Returns nextest's filter for the deep check `browser`.
+pub(super) fn of_browser() -> String {
+    format!("binary(browser) or {}", filter(DASHBOARD))
 }
 
 /// Returns nextest's filter for the tests of the main promises.
 pub(super) fn of_promises() -> String {
-    filter(PROMISES)
+    format!("({}) and not ({})", filter(PROMISES), filter(OTHERS))
 }
 
 /// Returns nextest's filter for the other tests with guests.
@@ -134,7 +155,7 @@ fn filter(table: &[Tests]) -> String {
 
 /// Checks that each prefix names a test. Otherwise a promise could lose its test without notice.
 pub(super) fn check_names(existing: &[TestId]) -> Result<()> {
-    for Tests { program, prefixes } in PROMISES.iter().chain(OTHERS) {
+    for Tests { program, prefixes } in PROMISES.iter().chain(OTHERS).chain(DASHBOARD) {
         for prefix in *prefixes {
             let is_used = existing
                 .iter()
@@ -156,7 +177,7 @@ mod tests {
     #[test]
     fn a_promise_without_its_test_is_reported() {
         let mut existing = Vec::new();
-        for Tests { program, prefixes } in PROMISES.iter().chain(OTHERS) {
+        for Tests { program, prefixes } in PROMISES.iter().chain(OTHERS).chain(DASHBOARD) {
             existing.extend(prefixes.iter().map(|prefix| TestId {
                 program: (*program).to_owned(),
                 name: format!("{prefix}works"),

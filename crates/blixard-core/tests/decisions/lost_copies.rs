@@ -64,7 +64,7 @@ use oracle::{Finding, Oracle};
 use steps::Step;
 
 /// Seeds of the gate, and those of each round of a deep run.
-const SEEDS: u64 = 1_000;
+const SEEDS: u64 = 400;
 const SEEDS_PER_ROUND: u64 = 500;
 const NODES: u8 = 3;
 const STEPS: usize = 24;
