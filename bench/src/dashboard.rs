@@ -24,6 +24,16 @@ const SETTLE: Duration = Duration::from_secs(3);
 pub(super) const FIRST_ROW: &str = "new MutationObserver(() => document.querySelector('tbody tr') && (window.firstRow ??= \
                          performance.now())).observe(document, { childList: true, subtree: true })";
 
+/// Opens the link of `blixard ui`, and waits until the browser has its session.
+pub(super) fn sign_in(cluster: &mut Cluster, browser: &Chromium, link: &str) -> Result<()> {
+    browser.open(link.trim())?;
+    cluster.wait_for("the first page", |_| {
+        let has_search = browser.evaluate("document.querySelector('button.find') !== null")?;
+        ensure!(has_search == true, "the page has no search");
+        Ok(())
+    })
+}
+
 /// Loads a page. Returns the milliseconds until its first paint, and until its first row.
 pub(super) fn load(cluster: &mut Cluster, browser: &Chromium, url: &str) -> Result<(f64, f64)> {
     browser.open("about:blank")?;
@@ -91,7 +101,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         "Page.addScriptToEvaluateOnNewDocument",
         &json!({ "source": FIRST_ROW }),
     )?;
-    load(&mut cluster, &browser, link.trim())?;
+    sign_in(&mut cluster, &browser, &link)?;
     let [mut paint, mut rows] =
         ["first paint", "first rows of the list of vms"].map(|what| Samples::of(what, "ms"));
     for _ in 0..request.runs {

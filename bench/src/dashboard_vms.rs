@@ -67,7 +67,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
             &json!({ "source": source }),
         )?;
     }
-    dashboard::load(&mut cluster, &browser, link.trim())?;
+    dashboard::sign_in(&mut cluster, &browser, &link)?;
     let timed = |act: &str, text: &str| {
         let time = browser.evaluate(&format!("timed(() => {act}, '{text}')"));
         time.with_context(|| format!("wait for {text:?}"))?

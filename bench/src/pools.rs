@@ -59,6 +59,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         let all = [&copy, &change, &copy_pause, &pause];
         println!("bench: {}", Samples::newest_values(&all));
     }
+    ask(&cluster, "vm delete db")?;
     cluster.shut_down()?;
 
     let goals = [
