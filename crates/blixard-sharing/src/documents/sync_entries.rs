@@ -6,6 +6,9 @@
 //! converges by itself after a partition. From time to time the node also compares its documents with a random member,
 //! in case all nodes that had an entry stopped before they could forward it.
 //!
+//! In a large cluster, a node that starts or joins compares with a few members only. Each comparison has its own
+//! handshake, so the start of a whole cluster would otherwise cost one for each pair of members.
+//!
 //! ```text
 //! idle -> due (a change, a new member, a timer) -> running -> idle
 //!           ^                                     |
@@ -37,6 +40,8 @@ const SYNCS_MAX: usize = 8;
 const DUE_AFTER_WRITE_MAX: usize = 16;
 /// Number of members to which this node forwards an entry of another member.
 const FORWARD_MAX: usize = 3;
+/// Members of a large cluster with which a node compares documents at its start.
+const DUE_AT_START_MAX: usize = 3;
 /// Interval of the comparisons with a random member. They cause most of the traffic of an idle cluster.
 const ROUND_EVERY: Duration = Duration::from_secs(120);
 /// Delay after the first failed comparison. It doubles with each further one.
@@ -129,21 +134,12 @@ impl Documents {
                     }
                 }
             }
-            sync_peers.retain(|peer, _| members.contains(peer));
             let all = self.all_spaces();
-            for peer in members {
-                sync_peers
-                    .entry(peer)
-                    .or_insert_with(|| SyncPeer::new(all.clone()));
-            }
+            follow_members(&mut sync_peers, &members, &all);
             apply_pending(pending, &mut sync_peers);
             if Instant::now() >= round {
                 round = Instant::now() + spread_out(ROUND_EVERY);
-                for peer in choose_random(sync_peers.keys().copied().collect(), 1) {
-                    if let Some(sync_peer) = sync_peers.get_mut(&peer) {
-                        sync_peer.due.extend(&all);
-                    }
-                }
+                make_one_due(&mut sync_peers, &all);
             }
             self.begin(&mut sync_peers, &mut running);
             let waiting = sync_peers
@@ -156,7 +152,13 @@ impl Documents {
                 .unwrap_or(round);
             tokio::select! {
                 Some(ended) = running.join_next() => match ended {
-                    Ok(compared) => end_comparison(&mut sync_peers, compared),
+                    Ok(compared) => {
+                        end_comparison(&mut sync_peers, compared);
+                        // The few members that a large cluster's node has chosen at its start may all be away.
+                        if !*self.inner.has_compared.borrow() {
+                            make_one_due(&mut sync_peers, &all);
+                        }
+                    }
                     Err(error) => {
                         // The error does not say which member the task belonged to. So all comparisons are stopped, and
                         // begin again from a fresh state.
@@ -325,6 +327,40 @@ pub(super) fn is_normal_end(error: &anyhow::Error) -> bool {
     )
 }
 
+/// Removes former members, and adds new ones. In a small cluster, all documents are due for each new member.
+///
+/// In a large cluster, they are due only for new members that a random choice among all members hits. So a node that
+/// starts calls a few members, and a few members call a node that joins.
+fn follow_members(
+    sync_peers: &mut BTreeMap<EndpointId, SyncPeer>,
+    members: &BTreeSet<EndpointId>,
+    all: &BTreeSet<NamespaceId>,
+) {
+    sync_peers.retain(|peer, _| members.contains(peer));
+    if sync_peers.len() == members.len() {
+        return;
+    }
+
+    let is_small = members.len() <= DUE_AFTER_WRITE_MAX;
+    let chosen = choose_random(members.iter().collect(), DUE_AT_START_MAX);
+    for member in members {
+        let mut due = BTreeSet::new();
+        if is_small || chosen.contains(&member) {
+            due.extend(all);
+        }
+        sync_peers
+            .entry(*member)
+            .or_insert_with(|| SyncPeer::new(due));
+    }
+}
+
+/// Marks all documents as due for a random member.
+fn make_one_due(sync_peers: &mut BTreeMap<EndpointId, SyncPeer>, all: &BTreeSet<NamespaceId>) {
+    for sync_peer in choose_random(sync_peers.values_mut().collect(), 1) {
+        sync_peer.due.extend(all);
+    }
+}
+
 /// Marks changed documents as due for the members that should compare them.
 fn apply_pending(pending: PendingChanges, sync_peers: &mut BTreeMap<EndpointId, SyncPeer>) {
     for peer in pending.reachable {
@@ -423,6 +459,42 @@ mod tests {
             .map(|_| choose_random((0..4).collect(), 1)[0])
             .collect();
         assert_eq!(first.len(), 4, "every element is chosen sometimes");
+    }
+
+    fn members(count: u8) -> BTreeSet<EndpointId> {
+        (0..count).map(|key| EndpointId([key; 32])).collect()
+    }
+
+    /// Follows the members, and returns the number of comparisons that this has caused.
+    fn comparisons(sync_peers: &mut BTreeMap<EndpointId, SyncPeer>, count: u8) -> usize {
+        let all = BTreeSet::from([NamespaceId::from([7; 32])]);
+        follow_members(sync_peers, &members(count), &all);
+        assert_eq!(sync_peers.len(), usize::from(count));
+        let due = sync_peers
+            .values_mut()
+            .map(|peer| std::mem::take(&mut peer.due));
+        due.filter(|due| *due == all).count()
+    }
+
+    #[test]
+    fn a_node_of_a_small_cluster_compares_with_each_new_member() {
+        let mut sync_peers = BTreeMap::new();
+        assert_eq!(comparisons(&mut sync_peers, 15), 15);
+        assert_eq!(comparisons(&mut sync_peers, 15), 0);
+        assert_eq!(comparisons(&mut sync_peers, 16), 1);
+    }
+
+    #[test]
+    fn a_node_of_a_large_cluster_compares_with_few_members() {
+        let mut sync_peers = BTreeMap::new();
+        assert_eq!(comparisons(&mut sync_peers, 100), 3);
+
+        // About three of the next 150 members are expected.
+        let later: usize = (101..=250)
+            .map(|count| comparisons(&mut sync_peers, count))
+            .sum();
+        assert!(later < 30, "{later}");
+        assert_eq!(comparisons(&mut sync_peers, 50), 0);
     }
 
     #[test]
