@@ -186,6 +186,10 @@ bytes_id!(
     HolderId, 16, "the id of a holder"
 );
 bytes_id!(
+    /// Identifies an unbroken sequence of a guest's writes on their way to a replica.
+    StreamId, 8, "the id of a stream"
+);
+bytes_id!(
     /// Hash of the definition of a VM, which tells one version of it from another.
     Revision, 16, "a revision"
 );

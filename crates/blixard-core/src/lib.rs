@@ -99,7 +99,7 @@ pub use host::{
 pub use ids::{
     BlobHash, ClusterId, ContentHash, DiskId, EndpointId, EntryId, HolderId, ImageId, NodeId,
     OperationId, ParseIdError, PointId, PointMark, PoolId, RequestId, Revision, RuleId, SecretHash,
-    ShareId, TokenId, UnixMs, VmId,
+    ShareId, StreamId, TokenId, UnixMs, VmId,
 };
 pub use image::{
     BootRecord, ByteRange, COPY_LOST_AFTER_MS, Cached, DiskFormat, DiskPart, FAILING_AFTER_MS,
@@ -108,7 +108,8 @@ pub use image::{
 };
 pub use lease::{
     Availability, AvailabilityChange, AvailabilityEvent, AvailabilityEventKind, Enforcer, Grantor,
-    GuardRequest, GuardStep, LeaderContacts, Lease, LeaseRequest, Permit, Protection, lease_ms,
+    GuardRequest, GuardStep, LeaderContacts, Lease, LeaseRequest, Permit, Protection, SyncAttempt,
+    SyncRecord, lease_ms,
 };
 pub use login::{LoginGeneration, LoginSecret, Logins};
 pub use member::{LogStatus, RecoveryPlan, RecoveryRefusal, Zone};

@@ -39,7 +39,8 @@ pub struct EventView {
 pub struct FailoverEventView {
     /// The lost node; `null` if a user asked for the failover, or a pool has failed.
     pub from: Option<NodeId>,
-    /// Instant of the replica's point. Later writes are lost. It is `null` for a VM without disks.
+    /// Instant of the replica's point. Later writes are lost. It is `null` for a VM without disks, and for a
+    /// replica with every flushed write.
     pub point_at: Option<UnixMs>,
 }
 
@@ -55,6 +56,10 @@ impl FailoverEventView {
                 AvailabilityEventKind::LeftPool { point_at, .. } => Some(Self {
                     from: None,
                     point_at,
+                }),
+                AvailabilityEventKind::RestartedInSync { from, is_fenced } => Some(Self {
+                    from: is_fenced.then_some(from),
+                    point_at: None,
                 }),
                 _ => None,
             },

@@ -118,6 +118,39 @@ pub struct ReplicaView {
     /// Number of the VM's snapshots that it is known to lack.
     #[serde(default)]
     pub lacking_snapshots: usize,
+    /// State of the replica of a VM with an RPO of zero. While one replica is in sync, the others have none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sync: Option<SyncView>,
+}
+
+/// State of the replica of a VM with an RPO of zero.
+#[derive(Debug, Clone, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SyncView {
+    /// The state.
+    pub state: SyncState,
+    /// Microseconds that a flush waits for a replica that is in sync; `null` if that is unknown.
+    pub wait_us: Option<u64>,
+    /// Time for which no replica has been in sync; `null` if this one is.
+    pub degraded_ms: Option<u64>,
+    /// Reason why the VM is degraded, if that is known.
+    pub reason: Option<String>,
+}
+
+/// Relation of a replica to the flushes of its VM.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, JsonSchema, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum SyncState {
+    /// It has every flushed write, and flushes wait for it.
+    InSync,
+    /// It gets each write, but still lacks earlier ones.
+    CatchingUp,
+    /// The VM goes on without it.
+    Degraded,
+    /// A state that only a newer release knows.
+    #[serde(other)]
+    Unknown,
 }
 
 /// Request to continue a VM or volume from one of its replicas.
@@ -155,6 +188,9 @@ pub struct FailoverView {
     /// True if the saved memory of a suspended guest is lost.
     #[serde(default)]
     pub loses_memory: bool,
+    /// True if the replica has every write that the guest has flushed, also after `point_at`.
+    #[serde(default)]
+    pub is_in_sync: bool,
 }
 
 impl VolumeView {
@@ -213,7 +249,27 @@ impl From<(NodeId, Replica)> for CopyView {
     }
 }
 
+impl SyncView {
+    /// Describes a state without details.
+    pub fn new(state: SyncState) -> Self {
+        Self {
+            state,
+            wait_us: None,
+            degraded_ms: None,
+            reason: None,
+        }
+    }
+}
+
 impl ReplicaView {
+    /// Records that the replica has every flushed write.
+    #[doc(hidden)]
+    pub fn set_in_sync(&mut self, sync: SyncView) {
+        self.age_ms = Some(0);
+        self.bytes_at_risk = Some(0);
+        self.sync = Some(sync);
+    }
+
     /// Describes a replica of which only the state is known.
     pub fn new(node: NodeId, state: Replica) -> Self {
         Self {
@@ -225,6 +281,7 @@ impl ReplicaView {
             bytes_total: 0,
             delay: None,
             lacking_snapshots: 0,
+            sync: None,
         }
     }
 }
@@ -241,6 +298,7 @@ impl FailoverView {
             is_fenced: false,
             lacking_snapshots: Vec::new(),
             loses_memory: false,
+            is_in_sync: false,
         }
     }
 }

@@ -208,7 +208,10 @@ fn replicas_to_ask(
 /// Proposes a change. Returns true if it is a failover, and was applied. The state machine checks the fence when it
 /// applies the change, so it does no harm if a later leader writes it.
 async fn write<E: Environment>(raft: &Raft<E>, change: AvailabilityChange) -> bool {
-    let is_failover = matches!(change, AvailabilityChange::MoveVm { .. });
+    let is_failover = matches!(
+        change,
+        AvailabilityChange::MoveVm { .. } | AvailabilityChange::MoveInSync { .. }
+    );
     let at = E::wall_clock();
     let by = Actor::Node(raft.node);
     let outcome = raft

@@ -22,8 +22,13 @@ impl Change {
                 FeatureLevel::FIFTH
             }
             Self::Availability(
-                AvailabilityChange::Evict { .. } | AvailabilityChange::ReportWatchdog { .. },
+                AvailabilityChange::Evict { .. }
+                | AvailabilityChange::ReportWatchdog { .. }
+                | AvailabilityChange::EnterSync { .. }
+                | AvailabilityChange::LeaveSync { .. }
+                | AvailabilityChange::MoveInSync { .. },
             ) => FeatureLevel::FIFTH,
+            Self::Policy(change) if change.has_rpo_of_zero() => FeatureLevel::FIFTH,
             Self::ReportStorage {
                 report: StorageReport::ImageOfCopy { .. },
                 ..

@@ -130,6 +130,24 @@ impl FoundStamps {
         })
     }
 
+    /// Returns true if the data has all segments of a stream before the one that leads to `next`. A part of that segment
+    /// may be there. Stamps cannot show this, because several segments share one stamp.
+    pub fn takes_segment(&self, next: &PointInfo) -> bool {
+        let Some(number @ 1..) = next.segment else {
+            return true;
+        };
+        let Some(StampFile {
+            point: Some(point),
+            is_changing,
+            ..
+        }) = &self.beside
+        else {
+            return false;
+        };
+        let follows = !is_changing && point.segment == Some(number - 1);
+        point.stream == next.stream && (follows || point.segment == Some(number))
+    }
+
     /// Returns true if the changes from `base` to `target` may be written to the data. A part of them may be there.
     pub fn takes_changes(&self, base: Option<&Stamp>, target: &Stamp) -> bool {
         match &self.beside {

@@ -9,11 +9,11 @@ use crate::image::Image;
 use crate::limits::{self, VMS_MAX, check_limit};
 use crate::vm::{
     self, Applies, DefineVm, Difference, Firmware, GuestSize, Mebibytes, Network, Record, Resize,
-    Vm, VmDefinition,
+    Vm, VmDefinition, VmRefusal,
 };
 use crate::{
-    Change, DiskId, ImageId, Rejection, State, UnixMs, VmId, device, network, placement, project,
-    volume,
+    Change, DiskBus, DiskId, ImageId, Rejection, State, UnixMs, VmId, device, network, placement,
+    project, volume,
 };
 
 /// Result that a [`DefineVm`] would have.
@@ -117,6 +117,7 @@ pub(super) fn new_record(
     project::check_confinement(state, &definition)?;
     check_pin(state, &definition)?;
     state.check_policy(&definition)?;
+    check_lossless(state, &definition)?;
     if state.vms.contains_key(&id) || state.storage.volumes.contains_key(&DiskId::of_vm(id)) {
         return Err(DefinitionRefusal::VmIdTaken { id }.into());
     }
@@ -157,6 +158,7 @@ pub(super) fn changed_record(
     )?;
     project::check_confinement(state, &definition)?;
     state.check_policy(&definition)?;
+    check_lossless(state, &definition)?;
     volume::check_volumes(
         state,
         before.id,
@@ -504,6 +506,24 @@ pub(super) fn completed<'a>(
         .map(file)
         .collect::<Result<_, _>>()?;
     Ok((image, definition, files))
+}
+
+/// Refuses an RPO of zero for a VM that cannot keep that promise.
+fn check_lossless(state: &State, definition: &VmDefinition) -> Result<(), Rejection> {
+    if !state.policies.rpo(definition).is_zero() {
+        return Ok(());
+    }
+    // A VM may ignore the HA of the policy that gives it the RPO.
+    if definition.rpo.is_zero() && !state.policies.has_ha(definition) {
+        return Err(VmRefusal::LosslessNeedsHa.into());
+    }
+    if definition.hardware.disk_bus == DiskBus::Nvme {
+        return Err(VmRefusal::LosslessWithNvme.into());
+    }
+    if definition.hardware.tpm {
+        return Err(VmRefusal::LosslessWithTpm.into());
+    }
+    Ok(())
 }
 
 fn check_cds(state: &State, definition: &VmDefinition) -> Result<(), Rejection> {

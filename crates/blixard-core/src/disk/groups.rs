@@ -25,7 +25,7 @@ pub struct DiskGroup {
     pub disks: Vec<GroupDisk>,
     /// Number of replicas that it should have.
     pub replicas: u8,
-    /// Age that they should not exceed.
+    /// Age that their points should not exceed. It is never zero: a stream carries the writes between two points.
     pub rpo: Rpo,
     /// Node to which it has to move.
     pub destination: Option<NodeId>,
@@ -352,13 +352,17 @@ fn group_of_vm(state: &State, vm: &Vm) -> Option<DiskGroup> {
         Some(migration) if !migration.is_committed() => Some(migration.to),
         _ => None,
     };
+    let rpo = match state.rpo_of(vm) {
+        Rpo::ZERO => Rpo::default(),
+        rpo => rpo,
+    };
     Some(DiskGroup {
         id,
         name: GroupName::Vm(vm.name.clone()),
         node: node_of(vm),
         disks,
         replicas,
-        rpo: state.rpo_of(vm),
+        rpo,
         destination,
     })
 }

@@ -271,6 +271,24 @@ fn availability_text(event: &AvailabilityEvent) -> Text {
                 from
             )
         }
+        RestartedInSync {
+            from,
+            is_fenced: true,
+        } => text!(
+            "VM {vm} restarts on {node} with every flushed write, after the loss of {from}",
+            node,
+            from
+        ),
+        RestartedInSync { from, .. } => text!(
+            "VM {vm} restarts on {node} with every flushed write, after the failure of its pool on {from}",
+            node,
+            from
+        ),
+        EnteredSync => text!("VM {vm} is in sync: its flushes wait for {node}", node),
+        LeftSync(reason) => text!(
+            "VM {vm} is degraded, and goes on without {node}: {reason}",
+            node
+        ),
         Stranded(reason) => text!("VM {vm} cannot fail over from {node}: {reason}", node),
         Salvaged(name) => text!(
             "snapshot {name} of VM {vm} has its last writes on {node}",

@@ -12,7 +12,7 @@ use crate::limits::EVENT_REASON_BYTES_MAX;
 use crate::placement::{Fit, Load};
 use crate::state::VmSet;
 use crate::vm::{Placement, Rpo, Vm};
-use crate::{DiskId, EventKind, NodeId, PointId, State, UnixMs, VmId};
+use crate::{DiskId, EventKind, NodeId, PointId, State, StreamId, UnixMs, VmId};
 
 /// Fewest voters with which VMs get protection. With fewer, the loss of one host can end the majority. No failover is
 /// possible then, so a lease would only pause guests.
@@ -36,6 +36,9 @@ pub struct CopyAge {
     /// gives an estimate.
     #[doc(hidden)]
     pub fenced_ms: Option<u64>,
+    /// Stream of writes that it has beyond its point.
+    #[doc(hidden)]
+    pub stream: Option<StreamId>,
     /// Sort key among the copies of the same disks. A higher rank is a better copy.
     rank: CopyRank,
     /// True if it has every write.
@@ -54,6 +57,8 @@ pub struct PlannedFailover {
     pub to: Result<NodeId, String>,
     /// The replica on that node. A VM without disks needs none.
     pub copy: Option<CopyAge>,
+    /// True if that replica has every flushed write.
+    pub is_in_sync: bool,
 }
 
 impl CopyAge {
@@ -63,6 +68,7 @@ impl CopyAge {
             point_at,
             age_ms,
             fenced_ms: None,
+            stream: None,
             rank: CopyRank::default(),
             is_complete: false,
         }
@@ -78,9 +84,19 @@ impl CopyAge {
     /// Returns the reason why an automatic failover may not use this replica: it may lack more writes than `limit`
     /// allows.
     fn refusal(self, vm: &Vm, limit: Rpo, estimated_fenced_ms: u64) -> Option<String> {
+        if self.is_complete {
+            return None;
+        }
+        // Ages come from clocks, which cannot prove that nothing is lost.
+        if limit.is_zero() {
+            return Some(format!(
+                "its replica is not in sync; `blixard vm failover {}` accepts the loss",
+                vm.name
+            ));
+        }
         // The guest has written nothing since the fence, so that part of the replica's age loses no data.
         let fenced_ms = self.fenced_ms.unwrap_or(estimated_fenced_ms);
-        if self.is_complete || self.age_ms <= limit.ms().saturating_add(fenced_ms) {
+        if self.age_ms <= limit.ms().saturating_add(fenced_ms) {
             return None;
         }
         let lack = match self.age_ms {
@@ -120,6 +136,7 @@ impl State {
         CopyAge {
             rank: rank.unwrap_or_default(),
             is_complete: are_complete(self, &point.stamps),
+            stream: point.stream,
             ..CopyAge::new(point.at, age_ms.unwrap_or(UNKNOWN_AGE_MS))
         }
     }
@@ -278,7 +295,7 @@ impl<'a, 'b> Planner<'a, 'b> {
             state.whole_replicas(vm)
         };
 
-        let limit = definition.max_loss();
+        let limit = state.max_loss_of(vm);
         let fenced_ms = self.fenced_ms(from.node);
         let recent: Vec<CopyAge> = nodes
             .iter()
@@ -296,8 +313,10 @@ impl<'a, 'b> Planner<'a, 'b> {
                     continue;
                 }
             };
+            let is_in_sync = copy.is_some_and(|copy| state.is_in_sync(vm.id, node, copy.stream));
             // The age of a replica may be unknown. The replica is recent enough if it has all writes of a recent one.
             if let Some(copy) = copy
+                && !is_in_sync
                 && let Some(reason) = copy.refusal(vm, limit, fenced_ms)
                 && !recent.iter().any(|other| copy.has_writes_of(*other))
             {
@@ -307,6 +326,7 @@ impl<'a, 'b> Planner<'a, 'b> {
 
             // The lowest rank wins, so the data counts before the hardware and the load.
             let rank = (
+                !is_in_sync,
                 self.set_aside.contains(&node),
                 Reverse(copy.map(|copy| copy.rank)),
                 copy.map(|copy| copy.age_ms),
@@ -314,21 +334,26 @@ impl<'a, 'b> Planner<'a, 'b> {
                 fit.cost(definition.placement.strategy),
                 node,
             );
-            choices.push((rank, node, copy));
+            choices.push((
+                rank,
+                PlannedFailover {
+                    vm: vm.id,
+                    from,
+                    to: Ok(node),
+                    copy,
+                    is_in_sync,
+                },
+            ));
         }
 
-        match choices.into_iter().min_by_key(|(rank, ..)| *rank) {
-            Some((_, node, copy)) => PlannedFailover {
-                vm: vm.id,
-                from,
-                to: Ok(node),
-                copy,
-            },
+        match choices.into_iter().min_by_key(|(rank, _)| *rank) {
+            Some((_, failover)) => failover,
             None => PlannedFailover {
                 vm: vm.id,
                 from,
                 to: Err(summary(&refusals)),
                 copy: None,
+                is_in_sync: false,
             },
         }
     }
@@ -405,6 +430,18 @@ impl AvailabilityChange {
             .finalize_xof()
             .fill(&mut promotion.0);
 
+        if planned.is_in_sync
+            && let (Ok(node), Some(copy)) = (&planned.to, planned.copy)
+            && let Some(stream) = copy.stream
+        {
+            return Self::MoveInSync {
+                vm: planned.vm,
+                epoch: planned.from.epoch,
+                to: Promotion::new(promotion, *node),
+                point_at: copy.point_at,
+                stream,
+            };
+        }
         match planned.to {
             Ok(node) => Self::MoveVm {
                 vm: planned.vm,

@@ -1,5 +1,6 @@
 //! Applies the commands about leases and protections, and moves VMs from fenced nodes, lost nodes and failed pools.
 
+use super::lossless::{enter_sync, leave_sync};
 use super::refusal::FailoverRefusal;
 use crate::cluster::FeatureLevel;
 use crate::disk::{DiskGroup, Failover, Promotion};
@@ -154,6 +155,9 @@ pub(crate) fn change_availability(
                     is_enforced: false,
                     obstacle: None,
                     is_evicted: false,
+                    sync: None,
+                    sync_leaves: 0,
+                    promoted_stream: None,
                 },
             );
             copies::reread_stamps_of_unheard_guest(state, id);
@@ -180,6 +184,25 @@ pub(crate) fn change_availability(
             to,
             point_at,
         } => return move_vm(state, vm, epoch, to, point_at),
+        AvailabilityChange::MoveInSync {
+            vm,
+            epoch,
+            to,
+            point_at,
+            stream,
+        } => {
+            if !state.is_in_sync(vm, to.node, Some(stream)) {
+                return Err(lease::outdated());
+            }
+            return move_vm(state, vm, epoch, to, Some(point_at));
+        }
+        AvailabilityChange::EnterSync {
+            vm,
+            attempt,
+            holder,
+            stream,
+        } => enter_sync(state, vm, attempt, holder, stream)?,
+        AvailabilityChange::LeaveSync { vm, at, ref reason } => leave_sync(state, vm, at, reason)?,
         AvailabilityChange::Strand { vm, ref reason } => {
             limits::at_most("bytes in a reason", reason.len(), EVENT_REASON_BYTES_MAX)?;
             if !pool::has_to_leave_pool(state, vm) {
@@ -315,6 +338,18 @@ pub(crate) fn availability_event(state: &State, change: &AvailabilityChange) -> 
                 LeftPool { from, point_at }
             };
             return state.vm_event(*vm, to.node, what);
+        }
+        AvailabilityChange::MoveInSync { vm, to, .. } => {
+            let from = state.vms.get(vm)?.placement?.node;
+            let is_fenced = state.is_fenced(from);
+            return state.vm_event(*vm, to.node, RestartedInSync { from, is_fenced });
+        }
+        AvailabilityChange::EnterSync { vm, attempt, .. } if protection(vm)?.sync.is_none() => {
+            return state.vm_event(*vm, attempt.replica, EnteredSync);
+        }
+        AvailabilityChange::LeaveSync { vm, reason, .. } => {
+            let replica = protection(vm)?.sync?.replica;
+            return state.vm_event(*vm, replica, LeftSync(reason.clone()));
         }
         _ => return None,
     };

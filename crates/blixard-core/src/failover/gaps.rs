@@ -66,10 +66,11 @@ fn rehearse_losses(state: &State, vms: &[&Vm]) -> BTreeMap<VmId, PlannedFailover
     let loads = state.loads(None);
     let mut present: BTreeSet<NodeId> = state.nodes.keys().copied().collect();
     present.retain(|node| !state.history.lost.contains(node));
+    let copy_on = |vm, _| Some(assumed_copy(state, vm));
     for node in nodes {
         let lost = BTreeSet::from([node]);
         let open = &present - &lost;
-        let planner = Planner::new(state, &loads, &open, &fresh_copy);
+        let planner = Planner::new(state, &loads, &open, &copy_on);
         for failover in planner.plan(state.movable_vms(&lost)) {
             failovers.insert(failover.vm, failover);
         }
@@ -77,10 +78,12 @@ fn rehearse_losses(state: &State, vms: &[&Vm]) -> BTreeMap<VmId, PlannedFailover
     failovers
 }
 
-/// Returns a replica of age 0 for any VM and node. The state does not know the ages of replicas. It knows only which
-/// replicas have fallen behind, and `gap_of_replicas` checks that.
-fn fresh_copy(_: VmId, _: NodeId) -> Option<CopyAge> {
-    Some(CopyAge::new(UnixMs(0), 0))
+/// Returns the point that any replica of a VM is assumed to have. The state does not know the ages of replicas. It knows
+/// only which replicas have fallen behind or are in sync, and `gap` checks that.
+fn assumed_copy(state: &State, vm: VmId) -> CopyAge {
+    let mut copy = CopyAge::new(UnixMs(0), 0);
+    copy.stream = state.sync_of(vm).map(|record| record.stream);
+    copy
 }
 
 /// Returns the reason why no failover of a VM with `ha` is possible. Such a VM gets no protection, because a lease
@@ -161,6 +164,9 @@ fn gap(state: &State, vm: &Vm, planned: Option<PlannedFailover>) -> Option<Prote
         let reason = format!("it cannot leave its {place} ({obstacle})");
         return Some(ProtectionGap::new(reason, MAKE_ROOM));
     }
+    if let Some(gap) = gap_of_sync(state, vm) {
+        return Some(gap);
+    }
     if let Some(planned) = planned
         && let Err(refusals) = planned.to
     {
@@ -185,6 +191,23 @@ fn gap(state: &State, vm: &Vm, planned: Option<PlannedFailover>) -> Option<Prote
     gap_of_replicas(state, vm)
 }
 
+/// Returns the gap of a VM with an RPO of zero that is degraded.
+fn gap_of_sync(state: &State, vm: &Vm) -> Option<ProtectionGap> {
+    if !state.is_lossless(vm) || !vm.should_run() || state.sync_of(vm.id).is_some() {
+        return None;
+    }
+    let name = &vm.name;
+    let consequence = if state.max_loss_of(vm).is_zero() {
+        format!("{name} would wait for its host")
+    } else {
+        "a failover would lose writes".to_owned()
+    };
+    Some(ProtectionGap::new(
+        format!("no replica is in sync, so {consequence}"),
+        format!("`blixard vm show {name}` shows the cause"),
+    ))
+}
+
 /// Returns the number of voters that would be lost after the loss of a VM's node.
 fn lost_voters_without_node_of(state: &State, vm: &Vm) -> usize {
     let own = vm.placement.map(|at| at.node);
@@ -196,7 +219,7 @@ fn lost_voters_without_node_of(state: &State, vm: &Vm) -> usize {
 
 /// Returns the reason why the replicas of a VM may be too old for an automatic failover.
 fn gap_of_replicas(state: &State, vm: &Vm) -> Option<ProtectionGap> {
-    if state.is_stateless(vm) {
+    if state.is_stateless(vm) || state.sync_of(vm.id).is_some() {
         return None;
     }
     let name = &vm.name;
@@ -210,7 +233,7 @@ fn gap_of_replicas(state: &State, vm: &Vm) -> Option<ProtectionGap> {
     }
 
     let rpo = state.rpo_of(vm);
-    let max_loss = state.definition(vm).max_loss();
+    let max_loss = state.max_loss_of(vm);
     if rpo.ms() > max_loss.ms() {
         return Some(ProtectionGap::new(
             format!("its replica may lack {rpo}, and a failover accepts {max_loss}"),

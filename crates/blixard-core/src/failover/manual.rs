@@ -9,7 +9,7 @@ use crate::disk::DiskGroup;
 use crate::limits::listed;
 use crate::point::SnapshotName;
 use crate::stamp::Stamp;
-use crate::{BlobHash, NodeId, PointId, State, UnixMs};
+use crate::{BlobHash, NodeId, PointId, State, StreamId, UnixMs};
 
 /// Complete point of a replica, as its node describes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,6 +23,8 @@ pub struct ReplicaPoint {
     pub snapshots: Option<Vec<PointId>>,
     /// Stamps of its disks. A replica of release 0.4.0 or earlier has none.
     pub stamps: Vec<Stamp>,
+    /// Stream of writes that the replica has beyond the point.
+    pub stream: Option<StreamId>,
 }
 
 /// Answer of a node that was asked for the point of its replica.
@@ -47,6 +49,8 @@ pub struct FailoverPlan {
     pub point_at: UnixMs,
     /// True if the replica has every write to the disks.
     pub is_current: bool,
+    /// True if the replica has every write that the guest has flushed.
+    pub is_in_sync: bool,
     /// Snapshots that the replica lacks.
     pub lacking_snapshots: Vec<SnapshotName>,
     /// True if the saved memory of a suspended guest is lost.
@@ -61,6 +65,7 @@ impl ReplicaPoint {
             version,
             snapshots,
             stamps: Vec::new(),
+            stream: None,
         }
     }
 }
@@ -121,6 +126,7 @@ impl State {
                         to: *node,
                         point_at: point.at,
                         is_current: has_version || are_complete(self, &point.stamps),
+                        is_in_sync: self.is_in_sync(group.id.owning_vm(), *node, point.stream),
                         lacking_snapshots: self.snapshots_lacked(group, point.snapshots.as_deref()),
                         loses_memory: is_suspended(self, group),
                     };
@@ -136,7 +142,13 @@ impl State {
             } else {
                 0
             };
-            (plan.is_current, Reverse(lacking), *rank, plan.point_at)
+            (
+                plan.is_current,
+                Reverse(lacking),
+                plan.is_in_sync,
+                *rank,
+                plan.point_at,
+            )
         });
         if let Some((plan, _)) = best {
             return Ok(plan);

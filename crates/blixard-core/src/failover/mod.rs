@@ -7,6 +7,7 @@
 //! gaps.rs        the reasons why a VM with `ha` would not come back by itself
 //! eviction.rs    the protected VMs that leave a failed pool
 //! manual.rs      chooses the replica for a failover that a user asks for
+//! lossless.rs    the record that a replica has every flushed write
 //! endings.rs     the protections that a proposed change would end
 //! change.rs      applies the commands
 //! refusal.rs     the refusals of this topic
@@ -20,6 +21,7 @@ mod change;
 mod endings;
 mod eviction;
 mod gaps;
+mod lossless;
 mod manual;
 mod refusal;
 

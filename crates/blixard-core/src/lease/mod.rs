@@ -23,8 +23,10 @@ pub use grantor::{Grantor, LeaderContacts, lease_ms};
 pub use protection::GuardRequest;
 pub use record::{
     Availability, AvailabilityChange, AvailabilityEvent, AvailabilityEventKind, Lease,
-    LeaseRequest, Permit, Protection,
+    LeaseRequest, Permit, Protection, SyncAttempt, SyncRecord,
 };
 
-pub(crate) use protection::{lease_mut, outdated, transfer_protection};
+pub(crate) use protection::{
+    forget_all_syncs, forget_sync, lease_mut, outdated, transfer_protection,
+};
 pub(crate) use refusal::LeaseRefusal;

@@ -175,7 +175,28 @@ pub(crate) fn transfer_protection(state: &mut State, vm: VmId, to: NodeId) {
     if let Some(protection) = state.availability.protections.get_mut(&vm) {
         protection.obstacle = None;
         protection.is_evicted = false;
+        protection.promoted_stream = match protection.sync.take() {
+            Some(record) if record.replica == to => Some(record.stream),
+            _ => None,
+        };
         state.add_lease(to);
+    }
+}
+
+/// Removes the record that a VM is in sync, because its disks have got other content.
+pub(crate) fn forget_sync(state: &mut State, vm: VmId) {
+    if let Some(protection) = state.availability.protections.get_mut(&vm) {
+        protection.sync = None;
+    }
+}
+
+/// Removes all records that VMs are in sync. After a recovery, the log may lack the commands that have ended them.
+pub(crate) fn forget_all_syncs(state: &mut State) {
+    for protection in state.availability.protections.values_mut() {
+        if protection.sync.take().is_some() {
+            // This ends a stream that is still running, so that its node begins a new one.
+            protection.sync_leaves += 1;
+        }
     }
 }
 

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::disk::Promotion;
 use crate::point::SnapshotName;
 use crate::vm::{Placement, VmName};
-use crate::{HolderId, NodeId, UnixMs, VmId};
+use crate::{BlobHash, HolderId, NodeId, StreamId, UnixMs, VmId};
 
 /// Leases of nodes, and the VMs that depend on them.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -65,6 +65,43 @@ pub struct Protection {
     /// True while its node launches no guest, because the VM is about to leave a failed pool.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_evicted: bool,
+    /// Present while the guard holds each flush for a replica. Read it through `State::sync_of`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) sync: Option<SyncRecord>,
+    /// Number of `LeaveSync` commands.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub(crate) sync_leaves: u64,
+    /// Stream that was in sync when the VM has moved to the node of that stream's replica.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) promoted_stream: Option<StreamId>,
+}
+
+fn is_zero(number: &u64) -> bool {
+    *number == 0
+}
+
+/// Record that a replica has every flushed write of a VM.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct SyncRecord {
+    /// Node of the replica.
+    pub replica: NodeId,
+    /// Stream that has carried the writes.
+    pub stream: StreamId,
+    /// Hash of the list of disks in the stream.
+    pub(crate) disks: BlobHash,
+}
+
+/// Facts under which a node tries to bring a replica in sync. Apply refuses the result if one of them has changed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SyncAttempt {
+    /// Placement of the guest.
+    pub at: Placement,
+    /// Node of the replica.
+    pub replica: NodeId,
+    pub(crate) protection: u64,
+    pub(crate) leaves: u64,
+    pub(crate) disks: BlobHash,
 }
 
 /// Decision of the leader, or report of a node, about leases and protection.
@@ -138,6 +175,39 @@ pub enum AvailabilityChange {
         /// The cause; `None` if the watchdog runs, or is not needed.
         failure: Option<String>,
     },
+    /// Reports that a replica has every flushed write of a VM, and that the guard holds further flushes for it.
+    EnterSync {
+        /// The VM.
+        vm: VmId,
+        /// Facts at the beginning of the stream.
+        attempt: SyncAttempt,
+        /// Holder in the permit of the VM's node.
+        holder: HolderId,
+        /// The stream.
+        stream: StreamId,
+    },
+    /// Asks that a VM may go on without its replica. Its guard holds flushes until this is applied.
+    LeaveSync {
+        /// The VM.
+        vm: VmId,
+        /// Placement of its guest.
+        at: Placement,
+        /// The reason, for the event.
+        reason: String,
+    },
+    /// Fails a VM over like `MoveVm`, but only if the replica is still in sync.
+    MoveInSync {
+        /// The VM.
+        vm: VmId,
+        /// Epoch of its present placement.
+        epoch: u64,
+        /// Its new node, which promotes its replica.
+        to: Promotion,
+        /// Instant of that replica's last point. The replica also has the flushed writes after it.
+        point_at: UnixMs,
+        /// Stream that the replica has.
+        stream: StreamId,
+    },
 }
 
 /// Request of a node for its lease.
@@ -209,6 +279,17 @@ pub enum AvailabilityEventKind {
         /// Instant of the point from which it continues.
         point_at: Option<UnixMs>,
     },
+    /// The replica on the event's node has every flushed write of a VM.
+    EnteredSync,
+    /// A VM goes on without its replica on the event's node, for this reason.
+    LeftSync(String),
+    /// A VM has left a fenced node or a failed pool, with every flushed write.
+    RestartedInSync {
+        /// The node that it has left.
+        from: NodeId,
+        /// True if that node is fenced, and false if only its pool has failed.
+        is_fenced: bool,
+    },
 }
 
 impl LeaseRequest {
@@ -245,9 +326,11 @@ impl AvailabilityEvent {
             AvailabilityEventKind::Unfenced => "node unfenced",
             AvailabilityEventKind::Protected => "vm protected",
             AvailabilityEventKind::Unprotected => "vm unprotected",
-            AvailabilityEventKind::Restarted { .. } | AvailabilityEventKind::LeftPool { .. } => {
-                "failed over"
-            }
+            AvailabilityEventKind::Restarted { .. }
+            | AvailabilityEventKind::RestartedInSync { .. }
+            | AvailabilityEventKind::LeftPool { .. } => "failed over",
+            AvailabilityEventKind::EnteredSync => "vm in sync",
+            AvailabilityEventKind::LeftSync(_) => "vm degraded",
             AvailabilityEventKind::Stranded(_) => "failover blocked",
             AvailabilityEventKind::Salvaged(_) => "last writes saved",
             AvailabilityEventKind::NotSalvaged(_) => "last writes left",

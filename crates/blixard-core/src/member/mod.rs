@@ -13,7 +13,8 @@
 //! refusal.rs     the refusals of this topic
 //! ```
 //!
-//! Uses `cluster`, `copies`, `disk`, `image`, `job`, `lifecycle`, `migration`, `replica`, `team`, `vm`, `volume`.
+//! Uses `cluster`, `copies`, `disk`, `image`, `job`, `lease`, `lifecycle`, `migration`, `replica`, `team`, `vm`,
+//! `volume`.
 
 mod admission;
 mod level;

@@ -61,6 +61,7 @@ pub(crate) fn recover(
     for node in lost {
         remove_node(state, *node, true)?;
     }
+    crate::lease::forget_all_syncs(state);
     while state.recoveries.len() >= RECOVERIES_MAX {
         state.recoveries.pop_front();
     }

@@ -2,7 +2,7 @@
 
 use super::record::{Notification, Notifications, Recipient, RecipientName, Topic, awaits};
 use super::refusal::NotificationRefusal;
-use crate::AvailabilityEventKind::{LeftPool, Restarted, Stranded};
+use crate::AvailabilityEventKind::{LeftPool, Restarted, RestartedInSync, Stranded};
 use crate::StorageEventKind::{PoolFailed, PoolReturned, ReplicaBehind, ReplicaCaughtUp};
 use crate::disk::StorageEvent;
 use crate::lease::AvailabilityEvent;
@@ -154,7 +154,7 @@ pub(crate) fn notify(state: &mut State, events: &[EventKind], at: UnixMs) {
             EventKind::Availability(AvailabilityEvent {
                 node,
                 vm,
-                what: Restarted { .. } | LeftPool { .. } | Stranded(_),
+                what: Restarted { .. } | RestartedInSync { .. } | LeftPool { .. } | Stranded(_),
             }) => (Topic::VmFailed, false, Some(*node), vm.clone()),
             _ => continue,
         };

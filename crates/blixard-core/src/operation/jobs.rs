@@ -62,6 +62,7 @@ pub(crate) fn end_job(
         (JobKind::DeleteSnapshot(_) | JobKind::DeleteBackup(..), JobResult::Deleted) => {}
         (JobKind::Restore(source), JobResult::Restored(login)) => {
             state.record_restore(id, node, *login);
+            crate::lease::forget_sync(state, id);
             if let Some(image) = ended.image {
                 state.follow_root_disk(id, image);
             }

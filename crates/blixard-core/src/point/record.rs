@@ -521,6 +521,12 @@ pub struct PointInfo {
     /// The same instant as `asked_at`, as uptime of the host, which a change of the wall clock does not affect.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub asked_uptime: Option<Uptime>,
+    /// Stream of a VM with an RPO of zero. The replica has all writes of that stream that it has confirmed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stream: Option<crate::StreamId>,
+    /// Number of the last segment of that stream in the replica. A point that was sent as a whole has none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub segment: Option<u64>,
 }
 
 impl PointInfo {
@@ -533,6 +539,8 @@ impl PointInfo {
             login: None,
             asked_at: None,
             asked_uptime: None,
+            stream: None,
+            segment: None,
         }
     }
 

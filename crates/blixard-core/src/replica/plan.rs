@@ -7,7 +7,7 @@ use crate::disk::{DiskGroup, Original, Replica};
 use crate::host::{Fallbacks, HostFeature};
 use crate::pool::Space;
 use crate::state::VmSet;
-use crate::{DiskId, NodeId, State, placement};
+use crate::{DiskId, NodeId, SITE_LABEL, State, placement};
 
 /// Nodes as the leader sees them, and the space that is reserved on each.
 struct Choice<'a> {
@@ -21,8 +21,9 @@ impl State {
     ///
     /// A replica counts while its node is `present`, as in [`plan_copies`](Self::plan_copies). New replicas go to
     /// `reachable` nodes: first to those in zones without a copy, then to those with KVM, then to those with the most
-    /// space. A replica on a host that cannot run its VM does not count. A surplus replica is dropped only when all
-    /// replicas that stay are whole, and the group's own node is reachable and has the disks.
+    /// space. With an RPO of zero, a node of the VM's site comes before one with more space. A replica on a host that
+    /// cannot run its VM does not count. A surplus replica is dropped only when all replicas that stay are whole, and
+    /// the group's own node is reachable and has the disks.
     pub fn plan_replicas(
         &self,
         present: &BTreeSet<NodeId>,
@@ -195,6 +196,7 @@ fn best_new_node(
     chosen: &BTreeSet<NodeId>,
     needs: &Space,
 ) -> Option<NodeId> {
+    let wanted_site = site_for_flushes(state, group, chosen);
     let mut ranks = Vec::new();
     for (&node, used) in &choice.used {
         let member = &state.nodes[&node];
@@ -211,11 +213,30 @@ fn best_new_node(
         ranks.push((
             state.pairs_in_zones(with_copy),
             fallbacks_for(state, group, node),
+            wanted_site.is_some() && site_of(state, node) != wanted_site,
             Reverse(state.free_mib_for(member, used, needs)),
             node,
         ));
     }
     ranks.into_iter().min().map(|(.., node)| node)
+}
+
+/// Returns the site of a VM whose flushes wait for a replica, unless a `chosen` node is at that site already.
+fn site_for_flushes<'a>(
+    state: &'a State,
+    group: &DiskGroup,
+    chosen: &BTreeSet<NodeId>,
+) -> Option<&'a String> {
+    let vm = state.vm_with_disk(group.id)?;
+    let site = site_of(state, group.node?)?;
+    let has_near_replica = chosen
+        .iter()
+        .any(|node| site_of(state, *node) == Some(site));
+    (state.rpo_of(vm).is_zero() && !has_near_replica).then_some(site)
+}
+
+fn site_of(state: &State, node: NodeId) -> Option<&String> {
+    state.nodes.get(&node)?.labels.get(SITE_LABEL)
 }
 
 fn fallbacks_for(state: &State, group: &DiskGroup, node: NodeId) -> Fallbacks {

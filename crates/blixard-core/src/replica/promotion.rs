@@ -7,7 +7,7 @@ use crate::disk::{self, DiskGroup, Promotion, Replica};
 use crate::limits::Checked;
 use crate::point::PointLogin;
 use crate::vm::{Vm, VmDefinition};
-use crate::{DiskId, NodeId, PointId, Rejection, State, placement};
+use crate::{DiskId, NodeId, PointId, Rejection, State, lease, placement};
 
 impl State {
     pub(crate) fn replicas_for_failover(&self, vm: &Vm) -> BTreeMap<NodeId, Replica> {
@@ -121,6 +121,7 @@ pub(super) fn end_promotion(
     for disk in disks {
         state.storage.promotions.remove(&disk);
         disk::forget_replica(state, disk, promotion.node);
+        lease::forget_sync(state, state.group_id_of(disk).owning_vm());
         let vm = disk.owning_vm();
         if state.vms.contains_key(&vm) {
             state.record_restore(vm, promotion.node, login);

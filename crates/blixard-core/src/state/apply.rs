@@ -268,7 +268,11 @@ impl State {
             }
             Change::Availability(change) => {
                 match change {
-                    AvailabilityChange::Enforced { at, .. } => check_reporter(by, at.node)?,
+                    AvailabilityChange::Enforced { at, .. }
+                    | AvailabilityChange::LeaveSync { at, .. } => check_reporter(by, at.node)?,
+                    AvailabilityChange::EnterSync { attempt, .. } => {
+                        check_reporter(by, attempt.at.node)?
+                    }
                     AvailabilityChange::ReportWatchdog { node, .. } => check_reporter(by, *node)?,
                     _ => {}
                 }

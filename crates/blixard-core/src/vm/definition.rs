@@ -133,7 +133,8 @@ pub struct VmDefinition {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(!skip_serializing_if, range(max = limits::REPLICAS_MAX))]
     pub replicas: u8,
-    /// Age that these copies should not exceed, from `1s` to `24h`. Default: `30s`.
+    /// Age that these copies should not exceed, from `0s` to `24h`. Default: `30s`. With `0s`, which needs `ha`, each
+    /// flush of the guest waits for a replica.
     #[serde(default, skip_serializing_if = "is_default", with = "text::one")]
     #[schemars(!skip_serializing_if, with = "String", regex(pattern = PATTERN))]
     pub rpo: Rpo,
@@ -146,7 +147,7 @@ pub struct VmDefinition {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(!skip_serializing_if)]
     pub priority: i8,
-    /// Time of writes that such a restart may lose, from `1s` to `24h`. Default: `5m`.
+    /// Time of writes that such a restart may lose, from `0s` to `24h`. Default: `5m`, or `0s` if that is the `rpo`.
     #[serde(default, skip_serializing_if = "is_default", with = "text::optional")]
     #[schemars(with = "Option<String>", regex(pattern = PATTERN))]
     pub max_loss: Option<Rpo>,
@@ -178,7 +179,7 @@ pub struct VmDefinition {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(!skip_serializing_if)]
     pub container: ContainerSettings,
-    /// Time for which the guest waits after a boot of its host, from `1s` to `24h`. Other guests can start first.
+    /// Time for which the guest waits after a boot of its host, up to `24h`. Other guests can start first.
     #[serde(default, skip_serializing_if = "is_default", with = "text::optional")]
     #[schemars(with = "Option<String>", regex(pattern = PATTERN))]
     pub start_delay: Option<Rpo>,
@@ -362,6 +363,10 @@ impl VmDefinition {
         clone.volumes = Vec::new();
         clone.replicas = 0;
         clone.ha = false;
+        // An RPO of zero needs HA.
+        if clone.rpo.is_zero() {
+            clone.rpo = Rpo::default();
+        }
         for card in &mut clone.network_cards {
             card.publish = Vec::new();
             card.ip = None;
@@ -381,7 +386,7 @@ impl VmDefinition {
 
     /// Returns the lowest feature level whose releases can read the definition, apart from its names.
     pub(crate) fn level(&self) -> FeatureLevel {
-        if self.start_delay.is_some() {
+        if self.start_delay.is_some() || self.rpo.is_zero() || self.max_loss == Some(Rpo::ZERO) {
             return FeatureLevel::FIFTH;
         }
         let is_newer = self.hardware.nested.is_some()
@@ -400,7 +405,11 @@ impl VmDefinition {
 
     /// Returns the time of writes that a failover may lose without the consent of a user.
     pub fn max_loss(&self) -> Rpo {
-        self.max_loss.unwrap_or(Rpo::LOSS_MAX_DEFAULT)
+        match self.max_loss {
+            Some(limit) => limit,
+            None if self.rpo.is_zero() => Rpo::ZERO,
+            None => Rpo::LOSS_MAX_DEFAULT,
+        }
     }
 
     /// Returns the processors and the memory.

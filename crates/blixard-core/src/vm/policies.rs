@@ -41,6 +41,16 @@ impl PolicyChange {
             Self::Delete(name) => name,
         }
     }
+
+    /// Returns true if its policy has an RPO that release 0.4.0 cannot read.
+    pub(crate) fn has_rpo_of_zero(&self) -> bool {
+        match self {
+            Self::Create(policy) | Self::Define(policy) | Self::Replace(policy, _) => {
+                policy.rpo == Some(Rpo::ZERO)
+            }
+            Self::Delete(_) => false,
+        }
+    }
 }
 
 impl Policies {

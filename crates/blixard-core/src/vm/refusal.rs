@@ -67,6 +67,9 @@ pub(crate) enum VmRefusal {
     DeviceCannotSuspend,
     IopsAreZero,
     BandwidthOutOfRange,
+    LosslessNeedsHa,
+    LosslessWithNvme,
+    LosslessWithTpm,
 }
 
 impl VmRefusal {
@@ -151,6 +154,18 @@ impl VmRefusal {
                 "a schedule keeps at most {max} snapshots, and {schedule} keeps more"
             ))
             .then("choose one like hourly:24h,7d"),
+            Self::LosslessNeedsHa => {
+                Explanation::invalid("--rpo 0 needs HA, whose lease decides which host may go on")
+                    .then("add --ha, or choose an RPO such as 30s")
+            }
+            Self::LosslessWithNvme => Explanation::invalid(
+                "with --rpo 0, a guest with NVMe disks would get I/O errors during a network outage",
+            )
+            .then("choose another --disk-bus, or an RPO such as 1s"),
+            Self::LosslessWithTpm => Explanation::invalid(
+                "with --rpo 0, the state of the TPM could be older than the disks after a failover",
+            )
+            .then("remove the TPM, or choose an RPO such as 1s"),
             Self::SecureBootNeedsUefi => Explanation::invalid("Secure Boot needs UEFI")
                 .then("add --firmware uefi, or --secure-boot=off"),
             Self::TpmNeedsDisk => {

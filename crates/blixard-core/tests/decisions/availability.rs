@@ -10,7 +10,7 @@ use crate::generator::{by_node, spec, vm_id};
 use crate::notifications::add_recipient;
 use crate::storage::{DB, World};
 
-const HOLDER: HolderId = HolderId([1; 16]);
+pub(crate) const HOLDER: HolderId = HolderId([1; 16]);
 const HOST: NodeId = NodeId(1);
 
 pub(crate) fn any_change(
@@ -67,7 +67,7 @@ impl World {
         self.apply(&by_node(1, Change::Availability(change)))
     }
 
-    fn set_holder(&mut self, holder: Option<HolderId>) {
+    pub(crate) fn set_holder(&mut self, holder: Option<HolderId>) {
         let epoch = self.state.availability.leases[&HOST].epoch;
         self.decide(AvailabilityChange::SetHolder {
             node: HOST,

@@ -31,6 +31,7 @@ mod hosts;
 mod labels;
 mod level;
 mod logins;
+mod lossless;
 mod lost_copies;
 mod membership;
 mod moves;

@@ -667,8 +667,12 @@ fn the_rpo_is_read_as_people_write_it() {
         [Some((90_000, "90s".into())), Some((120_000, "2m".into()))]
     );
     assert_eq!(
-        ["0s", "25h", "30", "1.5m", "-1s", "4294967295h"].map(read),
-        [const { None }; 6]
+        [read("0"), read("0m")],
+        [Some((0, "0s".into())), Some((0, "0s".into()))]
+    );
+    assert_eq!(
+        ["25h", "30", "1.5m", "-1s", "4294967295h"].map(read),
+        [const { None }; 5]
     );
 }
 

@@ -51,7 +51,7 @@ impl Worker {
             NodeStep::Disk(step) => self.attempt_disk_step(step).await,
             NodeStep::Moves(vm) => Ok(self.follow_migration(vm).await),
             // Simulated disks have no stamps. The model of lost copies covers those.
-            NodeStep::Stamp(_) => std::future::pending().await,
+            NodeStep::Stamp(_) | NodeStep::Lossless(_) => std::future::pending().await,
             other => panic!("no simulated client causes {other:?}"),
         }
     }

@@ -1,6 +1,6 @@
 //! Shows replicas, and fails over to them: the parts that VMs and volumes share.
 
-use blixard_api::{Client, CopyView, FailOver, FailoverView, ReplicaView};
+use blixard_api::{Client, CopyView, FailOver, FailoverView, ReplicaView, SyncState, SyncView};
 use blixard_core::{GroupName, NodeId, Replica};
 use clap::Args;
 
@@ -56,7 +56,12 @@ fn loss(group: &GroupName, failover: &FailoverView) -> String {
     let to = failover.to;
     let age = output::age(failover.point_at);
     let snapshots = &failover.lacking_snapshots;
-    let mut text = if !failover.is_current {
+    let mut text = if !failover.is_current && failover.is_in_sync {
+        format!(
+            "The replica on {} has every flushed write of {group}.",
+            hosts::mention(to)
+        )
+    } else if !failover.is_current {
         format!(
             "The replica on {} lacks what {group} has written in the last {age}.",
             hosts::mention(to)
@@ -96,6 +101,25 @@ fn state_text(state: Replica) -> String {
     state.to_string()
 }
 
+/// Describes the replica of a VM with an RPO of zero.
+fn sync_text(sync: &SyncView) -> String {
+    match (sync.state, sync.wait_us) {
+        (SyncState::InSync, Some(us)) => format!("in sync, flushes wait {:.1} ms", us as f64 / 1e3),
+        (SyncState::InSync, None) => "in sync, has every flushed write".to_owned(),
+        (SyncState::CatchingUp, _) => "catching up".to_owned(),
+        _ => {
+            let mut text = "degraded".to_owned();
+            if let Some(ms) = sync.degraded_ms {
+                text += &format!(" for {}", output::span(ms));
+            }
+            if let Some(reason) = &sync.reason {
+                text += &format!(" ({})", output::sentence(reason));
+            }
+            text
+        }
+    }
+}
+
 /// Describes in one line the replicas that the cluster's state lists, and how many of the `wanted` have no host.
 pub(super) fn copies_text(copies: &[CopyView], wanted: u8) -> String {
     let mut parts: Vec<String> = copies
@@ -112,12 +136,14 @@ pub(super) fn copies_text(copies: &[CopyView], wanted: u8) -> String {
 /// Adds a row for each replica.
 pub(super) fn add_rows(table: &mut Table, replicas: &[ReplicaView]) {
     for replica in replicas {
-        let mut parts = vec![format!(
-            "{}: {}",
-            hosts::mention(replica.node),
-            state_text(replica.state)
-        )];
+        let state = match &replica.sync {
+            Some(sync) if replica.state.is_whole() => sync_text(sync),
+            _ => state_text(replica.state),
+        };
+        let mut parts = vec![format!("{}: {state}", hosts::mention(replica.node))];
+        let sync_state = replica.sync.as_ref().map(|sync| sync.state);
         match (replica.age_ms, replica.bytes_at_risk) {
+            _ if sync_state == Some(SyncState::InSync) => {}
             (Some(0), Some(0)) if replica.lacking_snapshots > 0 => {
                 parts.push("has all writes".to_owned());
             }

@@ -35,7 +35,7 @@ pub struct Policy {
     #[serde(default, skip_serializing_if = "is_default")]
     #[schemars(!skip_serializing_if, range(max = limits::REPLICAS_MAX))]
     pub replicas: u8,
-    /// Age that these copies should not exceed, from `1s` to `24h`.
+    /// Age that these copies should not exceed, from `0s` to `24h`. `0s` needs `ha`.
     #[serde(default, skip_serializing_if = "is_default", with = "text::optional")]
     #[schemars(with = "Option<String>", regex(pattern = PATTERN))]
     pub rpo: Option<Rpo>,
@@ -144,6 +144,9 @@ impl Policy {
                 policy: self.name.to_string(),
             }
             .into());
+        }
+        if self.rpo == Some(Rpo::ZERO) && !self.ha {
+            return Err(VmRefusal::LosslessNeedsHa.into());
         }
         self.snapshots.map_or(Ok(()), SnapshotPolicy::check)
     }

@@ -34,7 +34,8 @@ pub(in crate::commands) struct PolicyFlags {
     /// Keep this many replicas of the disk and the volumes on other hosts, for `blixard vm failover`.
     #[arg(long, value_name = "N", value_parser = values::replicas)]
     replicas: Option<u8>,
-    /// Set the RPO: how far a replica may fall behind, from 1s to 24h. Default: 30s.
+    /// Set the RPO: how far a replica may fall behind, up to 24h. With 0, which needs --ha, each flush waits for a
+    /// replica, so that a failover loses no flushed write. Default: 30s.
     #[arg(long, value_name = "TIME")]
     rpo: Option<Rpo>,
     /// Restart the VM from a replica when its host is lost, until --ha=off. The guest pauses while its host cannot

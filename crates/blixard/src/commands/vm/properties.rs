@@ -130,7 +130,8 @@ pub(super) struct Properties {
     /// Set the priority in an HA failover, from -128 to 127. VMs with a higher priority restart first. Default: 0.
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     priority: Option<i8>,
-    /// Set the maximum data loss of an HA failover: how old the replica may be, from 1s to 24h. Default: 5m.
+    /// Set the maximum data loss of an HA failover: how old the replica may be, up to 24h. Default: 5m, or 0
+    /// with --rpo 0.
     #[arg(long, value_name = "TIME")]
     max_loss: Option<Rpo>,
     /// Give the guest this model of CPU: host, cluster for the best model that all hosts support, or a model of QEMU
@@ -141,7 +142,7 @@ pub(super) struct Properties {
     /// Select what the guest does when its host shuts down: shutdown, or suspend to keep its memory. Default: shutdown.
     #[arg(long, value_name = "ACTION")]
     on_host_shutdown: Option<blixard_core::OnHostShutdown>,
-    /// After a boot of its host, start the guest this much later than others, from 1s to 24h.
+    /// After a boot of its host, start the guest this much later than others, up to 24h.
     #[arg(long, value_name = "TIME")]
     start_delay: Option<Rpo>,
     #[command(flatten)]

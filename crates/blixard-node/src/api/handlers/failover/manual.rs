@@ -147,6 +147,7 @@ async fn choose(
     let mut view = FailoverView::new(group.node, plan.to, plan.point_at);
     view.from_answers = from_answers;
     view.is_current = plan.is_current;
+    view.is_in_sync = plan.is_in_sync;
     view.lacking_snapshots = plan.lacking_snapshots;
     view.loses_memory = plan.loses_memory;
     view.is_fenced = raft.read(|state| {

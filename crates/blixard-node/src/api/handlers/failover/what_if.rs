@@ -78,10 +78,9 @@ pub(crate) async fn show(
     let vms = raft.read(|state| {
         let failovers = if has_majority {
             state.plan_moves(&lost, &seen.reachable, clock::now(), |vm, node| {
-                Some(CopyAge::new(
-                    UnixMs(0),
-                    replica_on(&copies, vm, node)?.age_ms?,
-                ))
+                let mut copy = CopyAge::new(UnixMs(0), replica_on(&copies, vm, node)?.age_ms?);
+                copy.stream = state.sync_of(vm).map(|record| record.stream);
+                Some(copy)
             })
         } else {
             Vec::new()
