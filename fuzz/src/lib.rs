@@ -161,6 +161,13 @@ pub const TARGETS: &[Target] = &[
         ..PLAIN
     },
     Target {
+        name: "disk_log",
+        decode: points::disk_log,
+        examples: points::disk_log_examples,
+        memory_use: Memory::Limited,
+        ..PLAIN
+    },
+    Target {
         name: "disk_server",
         decode: points::disk_server,
         examples: points::disk_server_examples,

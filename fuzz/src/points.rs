@@ -8,6 +8,34 @@ const HASH: &str = "070707070707070707070707070707070707070707070707070707070707
 const ID: &str = "03030303030303030303030303030303";
 const POINT: &str = "0505050505050505";
 
+pub(crate) fn disk_log(requests: &[u8]) -> Result<Vec<u8>, String> {
+    for range in blixard_hypervisor::decoders::disk_log(requests)? {
+        assert!(!range.is_empty(), "{range:?} changes nothing");
+    }
+    Ok(Vec::new())
+}
+
+pub(crate) fn disk_log_examples() -> Examples {
+    let request = |command: u32, offset: u64, content: &[u8]| {
+        let head = [0x2560_9513, command, 0, 1].map(u32::to_be_bytes);
+        let length = (content.len() as u32).to_be_bytes();
+        [head.as_flattened(), &offset.to_be_bytes(), &length, content].concat()
+    };
+    let header = |sector: u64, sectors: u64, flags: u64| {
+        let mut header = [sector, sectors, flags].map(u64::to_le_bytes).concat();
+        header.resize(512, 0);
+        header
+    };
+    let requests = [
+        request(1, 512, &[header(8, 2, 0), vec![7; 512]].concat()),
+        request(1, 1536, &[8; 512]),
+        request(1, 2048, &header(0, 512, 4)),
+        request(1, 2560, &header(0, 0, 1)),
+        request(2, 0, &[]),
+    ];
+    vec![("log".to_owned(), requests.concat())]
+}
+
 pub(crate) fn disk_server(replies: &[u8]) -> Result<Vec<u8>, String> {
     let mut end = 0;
     for range in blixard_hypervisor::decoders::disk_server(replies)? {

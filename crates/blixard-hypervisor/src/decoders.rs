@@ -24,6 +24,11 @@ pub fn order(bytes: &[u8]) -> Result<Vec<u8>, String> {
     guard::reread_request(bytes).map_err(|error| error.to_string())
 }
 
+/// Decodes the log of a disk, as a hypervisor sends it after the handshake. Returns the ranges that it changes.
+pub fn disk_log(bytes: &[u8]) -> Result<Vec<std::ops::Range<u64>>, String> {
+    guard::changed_ranges(bytes).map_err(|error| error.to_string())
+}
+
 /// Decodes the answer of a guest agent about its interfaces, and the status of cloud-init after it.
 pub fn guest_agent(bytes: &[u8]) -> Result<Vec<u8>, String> {
     let values: Result<Vec<_>, _> = serde_json::Deserializer::from_slice(bytes)

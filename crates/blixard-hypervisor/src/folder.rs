@@ -33,6 +33,8 @@ pub(crate) const DISK_FILE: &str = "disk.qcow2";
 pub(crate) const SEED_FILE: &str = "seed.img";
 pub(crate) const CONTROL_SOCKET: &str = "control.sock";
 pub(crate) const CONSOLE_SOCKET: &str = "console.sock";
+/// Socket at which the guard passes the writes of its guest on.
+pub(crate) const WRITES_SOCKET: &str = "writes.sock";
 pub(crate) const MONITOR_SOCKET: &str = "monitor.sock";
 pub(crate) const AGENT_SOCKET: &str = "agent.sock";
 /// Socket of the monitor on which a node only waits for events.
@@ -162,6 +164,9 @@ pub(crate) struct Plan {
     /// release does not.
     #[serde(default)]
     pub(crate) commits_mirrors: bool,
+    /// True if the guard listens on [`WRITES_SOCKET`]. The guard of an earlier release does not.
+    #[serde(default)]
+    pub(crate) has_write_log: bool,
     /// Files of the IOMMU groups that the hypervisor opens.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) vfio_groups: Vec<PathBuf>,
@@ -341,6 +346,7 @@ impl Folder {
             POINT_SOCKET,
             CONTROL_SOCKET,
             CONSOLE_SOCKET,
+            WRITES_SOCKET,
             MONITOR_SOCKET,
             AGENT_SOCKET,
             EVENTS_SOCKET,

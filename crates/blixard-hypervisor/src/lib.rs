@@ -52,7 +52,7 @@
 //! | `disk.made` | driver | nothing; it shows that a missing disk was lost, and must not be created |
 //! | `seed.img` | driver | cloud-init's NoCloud seed |
 //! | `console-<position>.log` | guard | the console log, two files of 2 MiB at most |
-//! | `control.sock`, `console.sock` | guard | its listening sockets |
+//! | `control.sock`, `console.sock`, `writes.sock` | guard | its listening sockets |
 //! | `monitor.sock`, `agent.sock`, `events.sock` | guard | listening sockets that it passes to the hypervisor |
 //! | `uefi-vars.fd` | driver, then the guest | variables of the UEFI firmware |
 //! | `tpm-state` | guard | the state of the TPM; `tpm/` has the working copy of a run |
@@ -139,6 +139,8 @@ mod spec;
 pub mod stamp_file;
 mod tpm;
 mod workload;
+#[doc(hidden)]
+pub mod write_log;
 
 #[doc(hidden)]
 pub use attached::{ServedDisk, ServedDisks};

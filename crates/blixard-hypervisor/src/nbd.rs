@@ -8,25 +8,25 @@ use std::ops::Range;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-const SERVER_MAGIC: &[u8; 8] = b"NBDMAGIC";
-const OPTION_MAGIC: &[u8; 8] = b"IHAVEOPT";
-const OPTION_REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;
-const REQUEST_MAGIC: u32 = 0x2560_9513;
-const SIMPLE_REPLY_MAGIC: u32 = 0x6744_6698;
+pub(crate) const SERVER_MAGIC: &[u8; 8] = b"NBDMAGIC";
+pub(crate) const OPTION_MAGIC: &[u8; 8] = b"IHAVEOPT";
+pub(crate) const OPTION_REPLY_MAGIC: u64 = 0x0003_e889_0455_65a9;
+pub(crate) const REQUEST_MAGIC: u32 = 0x2560_9513;
+pub(crate) const SIMPLE_REPLY_MAGIC: u32 = 0x6744_6698;
 const STRUCTURED_REPLY_MAGIC: u32 = 0x668e_33ef;
 /// Flags of a client that uses the fixed new style of negotiation, without padding.
 const CLIENT_FLAGS: u32 = 3;
 
-const OPTION_GO: u32 = 7;
+pub(crate) const OPTION_GO: u32 = 7;
 const OPTION_STRUCTURED_REPLY: u32 = 8;
 const OPTION_SET_CONTEXTS: u32 = 10;
-const OPTION_REPLY_DONE: u32 = 1;
-const OPTION_REPLY_ERROR_FROM: u32 = 1 << 31;
+pub(crate) const OPTION_REPLY_DONE: u32 = 1;
+pub(crate) const OPTION_REPLY_ERROR_FROM: u32 = 1 << 31;
 
 const READ: u16 = 0;
-const WRITE: u16 = 1;
+pub(crate) const WRITE: u16 = 1;
 const FLUSH: u16 = 3;
-const WRITE_ZEROES: u16 = 6;
+pub(crate) const WRITE_ZEROES: u16 = 6;
 const BLOCK_STATUS: u16 = 7;
 /// Flag of a read that makes the server send data instead of holes. QEMU's search for holes races with the guest.
 const DO_NOT_FRAGMENT: u16 = 1 << 2;

@@ -2,11 +2,14 @@
 
 use std::io;
 
+use blixard_core::StreamId;
+
 use super::GuestError;
 use crate::disk_move::DiskMove;
 use crate::launch::{Launch, Volume};
 use crate::point::{GuestActivity, Piece, StoredDisk, Tracking};
 use crate::pools::MoveProgress;
+use crate::write_log::{LogStatus, OpenStream};
 
 /// Creates, reads and replaces the disks of VMs, volumes and replicas.
 pub trait DiskControl {
@@ -61,6 +64,41 @@ pub trait DiskControl {
     #[doc(hidden)]
     fn is_unchanged(&self, _vm: &str, _receiver: &str, _mark: &str) -> bool {
         false
+    }
+
+    /// Begins a stream of all later writes of a running guest. The launch has to list all disks of that guest.
+    #[doc(hidden)]
+    fn open_stream(&self, _launch: &Launch, _stream: StreamId) -> Result<OpenStream, GuestError> {
+        Err(GuestError::Unsupported)
+    }
+
+    /// Begins the record of the changes since a new point, without reading that point. Each write that the new record
+    /// lacks is in the stream when this returns. Returns the UEFI variables, unless the guest is writing them.
+    #[doc(hidden)]
+    fn take_checkpoint(
+        &self,
+        _launch: &Launch,
+        _tracking: &Tracking,
+    ) -> Result<Option<Vec<u8>>, GuestError> {
+        Err(GuestError::Unsupported)
+    }
+
+    /// Returns the state of the write log of a running guest. It does not wait for the hypervisor.
+    #[doc(hidden)]
+    fn write_log_status(&self, _vm: &str) -> Result<LogStatus, GuestError> {
+        Ok(LogStatus::default())
+    }
+
+    /// Ends a stream, and lets the flushes complete that wait for it. It does not wait for the hypervisor.
+    #[doc(hidden)]
+    fn release_stream(&self, _vm: &str, _stream: StreamId) -> Result<(), GuestError> {
+        Ok(())
+    }
+
+    /// Lets a running guest write without a write log again. Fails while the guest has a stream.
+    #[doc(hidden)]
+    fn stop_logging(&self, _vm: &str) -> Result<(), GuestError> {
+        Ok(())
     }
 
     /// Moves a disk to another pool, also while a guest uses it. No point of that guest can be read meanwhile. After an

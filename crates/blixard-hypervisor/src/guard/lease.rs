@@ -19,6 +19,7 @@ use nix::sys::timer::{Expiration, Timer, TimerSetTimeFlags};
 use nix::time::ClockId;
 use rustix::mm::{MlockAllFlags, mlockall};
 
+use super::write_log::WriteLog;
 use crate::permit::{LeaseTerms, PermitFile, boot_time_ms};
 use crate::qmp::PauseMonitor;
 
@@ -37,6 +38,7 @@ pub(super) struct Run {
     /// True for a guest that is migrated in or resumed from a file. It stays paused until its hold ends.
     pub(super) is_held: bool,
     pub(super) monitor: PauseMonitor,
+    pub(super) write_log: WriteLog,
 }
 
 enum Message {
@@ -234,8 +236,15 @@ impl Control {
                     }
                 }
                 GuardStep::SetTimer(None) => self.timer = None,
-                GuardStep::Resume => self.run.monitor.resume(),
-                _ => self.run.monitor.pause(),
+                GuardStep::Resume => {
+                    self.run.write_log.set_refusing(false);
+                    self.run.monitor.resume();
+                }
+                _ => {
+                    // QEMU confirms no pause while a flush waits for a replica, so the timer would kill the guest.
+                    self.run.write_log.set_refusing(true);
+                    self.run.monitor.pause();
+                }
             }
         }
         Ok(())

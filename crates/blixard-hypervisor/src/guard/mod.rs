@@ -4,8 +4,8 @@
 //! console, writes the console log, accepts requests on `control.sock`, serves viewers on `console.sock`, and records the
 //! end of the run. It never restarts a vm, and it communicates only through the vm's folder.
 //!
-//! It has one main loop (`supervise.rs`), threads for the lease, a TPM and calls that may block, and no memory use that
-//! grows with time. If the guard dies, the kernel kills the hypervisor (parent death signal), so no guest runs without
+//! It has one main loop (`supervise.rs`), threads for the lease, the write log, a TPM and calls that may block, and no
+//! memory use that grows with time. If the guard dies, the kernel kills the hypervisor (parent death signal), so no guest runs without
 //! a guard.
 //!
 //! ```text
@@ -32,6 +32,7 @@ mod stream;
 mod supervise;
 mod thaw;
 mod workload;
+mod write_log;
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -49,6 +50,7 @@ pub(crate) use client::{
     request_suspend,
 };
 pub(crate) use migration::SWITCHOVER_TIMEOUT;
+pub(crate) use write_log::changed_ranges;
 
 use crate::exit::ExitRecord;
 use crate::folder::{Folder, Origin, Plan, now_ms};

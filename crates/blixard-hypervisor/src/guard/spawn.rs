@@ -5,6 +5,7 @@ use std::os::unix::net::UnixStream;
 use std::process::Child;
 
 use super::lease::{LeaseThread, Run};
+use super::write_log::WriteLog;
 use super::{Isolation, files};
 use crate::folder::Plan;
 use crate::process::{self, Rights};
@@ -17,6 +18,7 @@ pub(super) fn hypervisor(
     isolation: &Isolation,
     monitor: UnixStream,
     serial: UnixStream,
+    write_log: WriteLog,
 ) -> Result<(LeaseThread, Child, Option<Tpm>), String> {
     let pair = UnixStream::pair().and_then(|(ours, theirs)| Ok((PauseMonitor::new(ours)?, theirs)));
     let (pause_monitor, theirs) =
@@ -55,6 +57,7 @@ pub(super) fn hypervisor(
         terms: plan.lease.clone(),
         is_held: plan.origin != crate::folder::Origin::Boot,
         monitor: pause_monitor,
+        write_log,
     };
 
     let program = plan.program.clone();

@@ -24,8 +24,11 @@ use super::migration::{Migration, Parts};
 use super::mirror::Mirror;
 use super::schedule::{Schedule, Step};
 use super::thaw::Thaw;
+use super::write_log::WriteLog;
 use super::{Isolation, Report, context, launch_timeout, send_report, spawn};
-use crate::folder::{CONSOLE_SOCKET, CONTROL_SOCKET, Folder, GuardRecord, Origin, Plan, now_ms};
+use crate::folder::{
+    CONSOLE_SOCKET, CONTROL_SOCKET, Folder, GuardRecord, Origin, Plan, WRITES_SOCKET, now_ms,
+};
 use crate::identity::{ProcessHandle, ProcessIdentity};
 use crate::log::LogWriter;
 use crate::observed::{ExitReason, Halt};
@@ -79,6 +82,7 @@ struct Supervisor<'a> {
     suspends_with_host: bool,
     is_host_ending: bool,
     lease: LeaseThread,
+    write_log: WriteLog,
     has_pause_monitor: bool,
     /// Content of the record of a halt.
     recorded_halt: Option<Halt>,
@@ -111,7 +115,7 @@ pub(super) fn supervise(
         }
         Err(detail) => (ExitReason::LaunchFailed { detail }, None),
     };
-    for socket in [CONTROL_SOCKET, CONSOLE_SOCKET]
+    for socket in [CONTROL_SOCKET, CONSOLE_SOCKET, WRITES_SOCKET]
         .into_iter()
         .chain(plan.sockets.iter().map(String::as_str))
     {
@@ -146,8 +150,16 @@ impl<'a> Supervisor<'a> {
         let monitor =
             Monitor::new(monitor, plan.settling.clone()).map_err(context("prepare the monitor"))?;
 
-        let (lease, mut child, tpm) =
-            spawn::hypervisor(plan, &isolation, monitor_theirs, serial_theirs)?;
+        let write_log =
+            WriteLog::listen(WRITES_SOCKET).map_err(context("listen on writes.sock"))?;
+
+        let (lease, mut child, tpm) = spawn::hypervisor(
+            plan,
+            &isolation,
+            monitor_theirs,
+            serial_theirs,
+            write_log.clone(),
+        )?;
 
         let watched = ProcessIdentity::of(child.id()).and_then(|identity| {
             // The id of a child process is not reused before `wait`, so the handle belongs to the hypervisor.
@@ -225,6 +237,7 @@ impl<'a> Supervisor<'a> {
             suspends_with_host: plan.suspends_with_host,
             is_host_ending: false,
             lease,
+            write_log,
             has_pause_monitor: plan.has_pause_monitor,
             recorded_halt: None,
             launch_timeout: launch_timeout(plan),
@@ -404,6 +417,12 @@ impl<'a> Supervisor<'a> {
                     self.schedule.paused(Instant::now());
                 }
                 Event::Stopped(status) if self.lease.has_caused(&status) => {
+                    self.health.awaits_lease(Instant::now())
+                }
+                // The write log refuses a flush as if the disk were full, so that QEMU can pause for the lease.
+                Event::Stopped(status)
+                    if status == "io-error" && self.write_log.may_have_refused() =>
+                {
                     self.health.awaits_lease(Instant::now())
                 }
                 Event::Stopped(status) => {

@@ -214,6 +214,8 @@ fn ports_missing_from(list: &[PortForward], ports: &[PortForward]) -> Vec<PortFo
 pub(super) fn resize(monitor: &mut Session, node_name: String, size: u64) -> io::Result<()> {
     // This removes only the inconsistent bitmaps, which would prevent the growth.
     bitmaps::remove(monitor, |_| false)?;
+    // A filter above the disk would keep the old size.
+    let node_name = super::write_log::top_node(monitor, node_name)?;
     monitor.execute(&BlockResize { node_name, size }).map(drop)
 }
 

@@ -253,6 +253,8 @@ impl QemuDriver {
     ) -> Result<(), GuestError> {
         self.check_can_mirror(vm_folder, request.vm.as_deref().unwrap_or_default())?;
         end_jobs(vm_folder)?;
+        // QEMU cannot replace a node below such a filter.
+        super::write_log::remove_filters(vm_folder)?;
 
         // The guest may have lost the volume, and another volume may have its logical unit.
         let current = self.use_by_guest(request, &record.folder)?;

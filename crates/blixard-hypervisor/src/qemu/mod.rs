@@ -25,6 +25,7 @@ mod uefi;
 mod usb;
 mod volumes;
 mod watch;
+mod write_log;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -35,6 +36,7 @@ use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::time::{Duration, Instant};
 
+use blixard_core::StreamId;
 use parking_lot::Mutex;
 use rustix::process::{WaitId, WaitIdOptions};
 
@@ -57,6 +59,7 @@ use crate::point::{GuestActivity, StoredDisk, Tracking};
 use crate::pools::MoveProgress;
 use crate::root::Root;
 use crate::spec::{BaseDisk, PortForward};
+use crate::write_log::{LogStatus, OpenStream};
 use blixard_core::{Architecture, DeviceDefinition, DeviceName, PciAddress};
 use blixard_disks::tool::search_path;
 use features::Features;
@@ -618,6 +621,30 @@ impl DiskControl for QemuDriver {
             Some(folder) => self.write_watches.is_unchanged(&folder, receiver, mark),
             None => false,
         }
+    }
+
+    fn open_stream(&self, launch: &Launch, stream: StreamId) -> Result<OpenStream, GuestError> {
+        self.open_write_stream(launch, stream)
+    }
+
+    fn take_checkpoint(
+        &self,
+        launch: &Launch,
+        tracking: &Tracking,
+    ) -> Result<Option<Vec<u8>>, GuestError> {
+        self.take_checkpoint_of(launch, tracking)
+    }
+
+    fn write_log_status(&self, vm: &str) -> Result<LogStatus, GuestError> {
+        self.status_of_write_log(vm)
+    }
+
+    fn release_stream(&self, vm: &str, stream: StreamId) -> Result<(), GuestError> {
+        self.release_write_stream(vm, stream)
+    }
+
+    fn stop_logging(&self, vm: &str) -> Result<(), GuestError> {
+        self.remove_write_log(vm)
     }
 
     fn move_disk(&self, request: &DiskMove, progress: MoveProgress<'_>) -> Result<(), GuestError> {

@@ -179,6 +179,7 @@ impl QemuDriver {
             cd_files: command_line.cd_files,
             vhost_descriptors: command_line.vhost_descriptors,
             commits_mirrors: true,
+            has_write_log: true,
             vfio_groups,
         };
         folder

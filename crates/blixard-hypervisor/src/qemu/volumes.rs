@@ -12,7 +12,7 @@ use super::machine::{Device, Machine, PluggedVolume, first_lun};
 use super::nodes::DiskNode;
 use super::point::running;
 use super::point::stopped::{create_if_missing, sync_parents};
-use super::{QemuDriver, mirror};
+use super::{QemuDriver, mirror, write_log};
 use crate::driver::GuestError;
 use crate::folder::{DISK_FILE, Folder};
 use crate::launch::{VOLUMES_MAX, Volume};
@@ -233,6 +233,7 @@ impl QemuDriver {
         let _ = monitor.execute(&DeviceDel { id: plugged.node() });
         let first = DiskNode::of_volume(&plugged);
         for node in [first, first.other()] {
+            write_log::delete_filter(&mut monitor, node)?;
             running::delete_node(&mut monitor, &node.name())?;
             node.close_files(&mut monitor, &folder)?;
         }

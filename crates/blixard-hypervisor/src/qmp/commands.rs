@@ -35,6 +35,10 @@ commands! {
     QueryChardev "query-chardev" {} -> Vec<Chardev>;
 
     BlockdevAdd "blockdev-add" { #[serde(flatten)] node: BlockNode } -> IgnoredAny;
+    /// Adds the nodes that pass the writes of a disk to the guard.
+    AddLogFilter "blockdev-add" { driver: &'static str, node_name: String, discard: &'static str, file: serde_json::Value } -> IgnoredAny;
+    /// Gives the device of a running guest another node. It came with QEMU 6.2.
+    SetDrive "qom-set" { path: String, property: &'static str, value: String } -> IgnoredAny;
     BlockdevReopen "blockdev-reopen" { options: Vec<BlockNode> } -> IgnoredAny;
     BlockdevDel "blockdev-del" { node_name: String } -> IgnoredAny;
     /// Sets the size of a disk in bytes.

@@ -68,14 +68,24 @@ pub(super) fn renew(
     sources: &[Source],
     tracking: &Tracking,
 ) -> io::Result<bool> {
-    remove_obsolete(monitor, nodes, sources, tracking)?;
-    let actions = Vec::from_iter(sources.iter().map(|source| add_record(source, tracking)));
-    monitor.execute(&Transaction { actions })?;
+    begin_next(monitor, nodes, sources, tracking)?;
 
     // The guest may have written between the first check and the start of the new bitmap. Only the old bitmap has such
     // a write, so it is checked again.
     let nodes = monitor.execute(&QueryNamedBlockNodes { flat: true })?;
     Ok(are_unchanged(&nodes, sources, tracking))
+}
+
+/// Removes the bitmaps that are no longer needed, and begins those of a new point.
+pub(super) fn begin_next(
+    monitor: &mut Session,
+    nodes: &[NamedNode],
+    sources: &[Source],
+    tracking: &Tracking,
+) -> io::Result<()> {
+    remove_obsolete(monitor, nodes, sources, tracking)?;
+    let actions = Vec::from_iter(sources.iter().map(|source| add_record(source, tracking)));
+    monitor.execute(&Transaction { actions }).map(drop)
 }
 
 /// Returns true if each disk has a usable bitmap of the receiver's point, and that bitmap is empty.

@@ -1,15 +1,17 @@
 //! Reads points of VMs, and restores them. QEMU does all access to the disks, and exports them by NBD.
 //!
 //! ```text
-//! running.rs   the guest's QEMU keeps the old content of what the guest overwrites in scratch files
-//! stopped.rs   a QEMU without a machine and without privileges opens a disk
-//! bitmaps.rs   either records what is written after a point
-//! writes.rs    learns of the first write of an idle guest
-//! export.rs    connects to either, and finds the content that differs from the image or from an earlier point
-//! replace.rs   gives a stopped VM other disks: those of a point, or its replicas
+//! running.rs      the guest's QEMU keeps the old content of what the guest overwrites in scratch files
+//! stopped.rs      a QEMU without a machine and without privileges opens a disk
+//! bitmaps.rs      either records what is written after a point
+//! checkpoint.rs   begins that record for a replica that a stream keeps up to date
+//! writes.rs       learns of the first write of an idle guest
+//! export.rs       connects to either, and finds the content that differs from the image or from an earlier point
+//! replace.rs      gives a stopped VM other disks: those of a point, or its replicas
 //! ```
 
 pub(super) mod bitmaps;
+mod checkpoint;
 mod export;
 mod replace;
 pub(super) mod running;
@@ -31,6 +33,7 @@ use crate::launch::{Launch, Volume};
 use crate::point::{CHUNK_BYTES, FirmwareFile, GuestActivity, Piece, Place, StoredDisk, Tracking};
 use crate::qmp::block::POINT_SLOTS;
 use crate::spec::BaseDisk;
+pub(super) use checkpoint::logged_disks;
 pub(super) use writes::WriteWatches;
 
 /// Time for which the point of a replica waits for the lock of a VM or disk. Other work may hold that lock for hours,
