@@ -14,6 +14,7 @@
 //! server.rs          answers other nodes
 //! wire/              the messages between nodes, and their streams
 //! replica_files.rs   records and journals of replicas
+//! segment.rs         the journals of a stream
 //! confirmations.rs   the times at which idle replicas still had all writes
 //! stamps.rs          reports the stamps of own disks, and describes all copies of a VM
 //! space.rs           checks the free space before and during writes
@@ -33,6 +34,7 @@ mod pool;
 mod queries;
 mod replica;
 mod replica_files;
+mod segment;
 mod server;
 mod space;
 mod stamps;
@@ -57,6 +59,7 @@ use migration::Migrations;
 pub use point::{PointWorker, pacing};
 pub use pool::PoolWorker;
 pub use queries::Queries;
+use replica::lossless::Streams;
 use replica::{Receivers, ReplicaCopier, collect, discard, promote, salvage};
 use server::Server;
 pub use wire::Status;
@@ -77,6 +80,7 @@ pub struct Storage {
     pub queries: Queries,
     copier: ReplicaCopier,
     receivers: Receivers,
+    streams: Streams,
     migrations: Migrations,
 }
 
@@ -86,7 +90,8 @@ impl Storage {
         let sockets = services.attachments.clone();
         let context = Arc::new(Context::new(services));
         let copier = ReplicaCopier::new(context.clone());
-        let receivers = Receivers::new(context.clone());
+        let streams = Streams::new(context.clone());
+        let receivers = Receivers::new(context.clone(), streams.clone());
         Self {
             points: PointWorker::new(context.clone()),
             attachments: Attachments::new(context.clone(), sockets),
@@ -95,6 +100,7 @@ impl Storage {
             migrations: Migrations::new(context.clone(), copier.clone()),
             copier,
             receivers,
+            streams,
             context,
         }
     }
@@ -105,6 +111,7 @@ impl Storage {
             context: self.context.clone(),
             queries: self.queries.clone(),
             receivers: self.receivers.clone(),
+            streams: self.streams.clone(),
             departures: self.migrations.departures(),
         };
         blixard_transport::handler(move |connection| server.clone().serve(connection))
@@ -112,6 +119,8 @@ impl Storage {
 
     /// Cleans up after an earlier process of this node. Call this before the first step.
     pub async fn recover(&self) {
+        // This comes first. QEMU answers no command about a point while a flush of its guest waits for the stream.
+        self.streams.leave_earlier().await;
         self.points.end_points_of_earlier_process().await;
         let context = self.context.clone();
         let removed = tasks::blocking(move || context.files.remove_partial_journals()).await;
@@ -132,6 +141,7 @@ impl Storage {
     pub fn tasks(&self, state: &State) -> BTreeSet<NodeStep> {
         self.receivers.forget_others(state);
         let mut steps = state.steps_of(self.context.me);
+        steps.extend(self.streams.steps(state, &steps));
         steps.extend(self.migrations.steps(state));
         steps.extend(self.attachments.steps());
         steps
@@ -156,6 +166,18 @@ impl Storage {
     /// Gives a disk of this node (not a replica) the stamp for its present use, and reports the stamp to the cluster.
     pub async fn update_stamp(&self, disk: DiskId) -> io::Result<Repeat> {
         stamps::update(&self.context, disk).await
+    }
+
+    /// Lets a VM with an RPO of zero go on if its stream has ended, and invites its replicas to a new stream.
+    #[doc(hidden)]
+    pub async fn attempt_lossless(&self, vm: VmId) -> io::Result<Repeat> {
+        self.streams.attempt(vm).await
+    }
+
+    /// Lets all VMs with an RPO of zero go on without their replicas, because this node stops.
+    #[doc(hidden)]
+    pub async fn leave_streams(&self) {
+        self.streams.leave_all().await;
     }
 
     /// Follows the migration or suspension of a VM to its end.

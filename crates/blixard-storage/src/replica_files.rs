@@ -5,12 +5,15 @@
 //! vms/replicas/DISK/stamp.json       its stamp and its point, beside the content; a replica without a point is incomplete
 //! vms/replicas/DISK/replica.json     its point below feature level 5, and the record of its promotion
 //! vms/replicas/journals/DISK.MARK.ready   a complete point that has to be applied, named after its first disk
-//! vms/replicas/journals/ID.partial   a point that is arriving
+//! vms/replicas/journals/DISK.STREAM-NUMBER.ready   a segment of a stream, which is applied after the one before it
+//! vms/replicas/journals/ID.partial   a point that is arriving, or a segment that does not count yet
 //! ```
 //!
 //! A disk that has a point changes only by a complete journal. So after any crash, all disks of a group have either the
 //! old point, or a journal that leads to the new one. A journal names the stamps from which it leads, and is void for any
 //! other content.
+
+mod segments;
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -50,6 +53,11 @@ const WRITE_BACK_BYTES: u64 = 8 << 20;
 pub(crate) type BaseOf<'a> =
     &'a dyn Fn(DiskId, Option<&Stamp>) -> io::Result<Option<Option<BaseDisk>>>;
 
+/// Disk of a journal that still has a file, with its serial number and its image.
+type ExistingDisk<'a> = (DiskId, &'a Option<String>, Option<BaseDisk>);
+/// Firmware files that a journal changes, each with its content unless it is deleted.
+type FirmwareChanges = Vec<(FirmwareFile, Option<Vec<u8>>)>;
+
 /// Content of `replica.json`.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct Record {
@@ -82,6 +90,9 @@ pub(crate) struct JournalHead {
     /// Root disk of a container that changes its image. The frames have all its content, and fill a new file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) renewed: Option<DiskId>,
+    /// Sizes of the disks, in a segment. Entries follow its head in place of frames.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) disk_bytes: Vec<u64>,
 }
 
 pub(crate) fn stamp_of(stamps: &[Stamp], disk: DiskId) -> Option<&Stamp> {
@@ -250,22 +261,41 @@ impl ReplicaFiles {
             return Ok(None);
         }
         let recorded = record_in(&self.folder(Place::Replicas, disk))?;
-        Ok(self
+        let mut copy = self
             .stamps(disk)?
-            .replica(recorded.map(|record| record.point)))
+            .replica(recorded.map(|record| record.point));
+
+        // A pool may return with an earlier segment of the same stream. The replica then lacks writes that it has
+        // confirmed, and must not count as in sync.
+        if let Some(ReplicaCopy { point, .. }) = &mut copy
+            && point.stream.is_some()
+            && self.noted_point(disk)?.is_some_and(|noted| noted != *point)
+        {
+            point.stream = None;
+        }
+        Ok(copy)
     }
 
     /// Returns the content that a replica has, or will have once its journal is applied.
     pub(crate) fn copy_of(&self, disk: DiskId) -> io::Result<Option<ReplicaCopy>> {
-        for (_, head) in self.ready_journals(&[disk])? {
-            if self.has_content(disk) && self.is_applicable(&head)? {
+        let journals = self.ready_journals(&[disk])?;
+        for (_, head) in &journals {
+            if self.has_content(disk) && self.is_applicable(head)? {
                 return Ok(Some(ReplicaCopy {
                     point: head.point,
                     stamp: stamp_of(&head.stamps, disk).cloned(),
                 }));
             }
         }
-        self.stored_copy(disk)
+
+        let mut copy = self.stored_copy(disk)?;
+        // The journals have confirmed writes, and do not fit the file.
+        if let Some(copy) = &mut copy
+            && !journals.is_empty()
+        {
+            copy.point.stream = None;
+        }
+        Ok(copy)
     }
 
     /// Returns true if the disks of a journal have the content for which it was computed.
@@ -273,7 +303,11 @@ impl ReplicaFiles {
         for target in &head.stamps {
             let disk = target.disk();
             let base = stamp_of(&head.bases, disk);
-            if self.file_exists(disk)? && !self.stamps(disk)?.takes_changes(base, target) {
+            if !self.file_exists(disk)? {
+                continue;
+            }
+            let found = self.stamps(disk)?;
+            if !found.takes_changes(base, target) || !found.takes_segment(&head.point) {
                 return Ok(false);
             }
         }
@@ -404,6 +438,8 @@ impl ReplicaFiles {
                 paths.push(path);
             }
         }
+        // The names of the segments of a stream sort by their numbers.
+        paths.sort();
         Ok(paths)
     }
 
@@ -459,7 +495,8 @@ impl ReplicaFiles {
         self.journals(PARTIAL)?.iter().try_for_each(fs::remove_file)
     }
 
-    pub(crate) fn begin_journal(&self, group: DiskId, head: &JournalHead) -> io::Result<Journal> {
+    /// Returns the folder of the journals, and creates it if necessary.
+    fn journals_folder(&self) -> io::Result<PathBuf> {
         let folder = Place::Replicas.folder(&self.root).join(JOURNALS);
         if !folder.exists() {
             fs::DirBuilder::new()
@@ -468,6 +505,11 @@ impl ReplicaFiles {
                 .create(&folder)?;
             sync_parent(&folder)?;
         }
+        Ok(folder)
+    }
+
+    pub(crate) fn begin_journal(&self, group: DiskId, head: &JournalHead) -> io::Result<Journal> {
+        let folder = self.journals_folder()?;
         let first = head.disks.first().map_or(group, |(disk, _)| *disk);
         let path = folder.join(format!("{group}.{PARTIAL}"));
         let ready = folder.join(format!("{first}.{}.{READY}", head.point.mark));
@@ -507,7 +549,7 @@ impl ReplicaFiles {
         if self.is_applicable(head)? {
             return Ok(());
         }
-        remove_durably(path)?;
+        self.remove_with_later_segments(path, head)?;
         Err(io::Error::other(
             "the replica has returned with other content, and is compared anew",
         ))
@@ -528,11 +570,46 @@ impl ReplicaFiles {
             }
         }
 
+        let firmware = match head.point.segment {
+            Some(_) => self.write_segment(path, &head, &existing)?,
+            None => self.write_frames(path, file, &head, &existing)?,
+        };
+
+        // The disks get their new point only after the content of all of them is written.
+        self.remove_if_void(path, &head)?;
+        for (disk, volume, _) in &existing {
+            if volume.is_none() {
+                for (file, content) in &firmware {
+                    self.write_firmware(*disk, *file, content.as_deref())?;
+                }
+            }
+            let folder = self.folder(Place::Replicas, *disk);
+            match stamp_of(&head.stamps, *disk) {
+                Some(stamp) => {
+                    let file = StampFile::of_replica(stamp.clone(), Some(head.point));
+                    stamps::write_in(&folder, &file)?;
+                    remove_record_in(&folder)?;
+                }
+                None => self.set_point_in(&folder, Some(head.point))?,
+            }
+        }
+        // A journal that came back after a power loss would overwrite a later point.
+        remove_durably(path)
+    }
+
+    /// Writes the frames of a point to its disks.
+    fn write_frames(
+        &self,
+        path: &Path,
+        mut file: BufReader<File>,
+        head: &JournalHead,
+        existing: &[ExistingDisk<'_>],
+    ) -> io::Result<FirmwareChanges> {
         let mut next = || {
             stream::decode(&mut |buffer| file.read_exact(buffer))
                 .map_err(|error| damaged_journal(path, &error))
         };
-        let (firmware, mut piece) = FirmwareFile::take_all(&mut next)?;
+        let (mut firmware, mut piece) = FirmwareFile::take_all(&mut next)?;
         while let Some(Piece::Disk {
             volume,
             bytes,
@@ -549,7 +626,7 @@ impl ReplicaFiles {
                 // even if the disk has grown: a file that is too small grows when it is used.
                 if chunks > 0 || stored.starts_empty {
                     if let Some(target) = stamp_of(&head.stamps, *disk) {
-                        self.remove_if_void(path, &head)?;
+                        self.remove_if_void(path, head)?;
                         self.begin_change(target)?;
                     }
                     self.driver
@@ -560,27 +637,9 @@ impl ReplicaFiles {
             // Skips the frames that were not written, to reach the next disk.
             content.try_for_each(|piece| piece.map(drop))?;
         }
-
-        // The disks get their new point only after the content of all of them is written.
-        self.remove_if_void(path, &head)?;
-        for (disk, volume, _) in &existing {
-            if volume.is_none() {
-                for file in FirmwareFile::ALL {
-                    self.write_firmware(*disk, *file, firmware.get(file).map(Vec::as_slice))?;
-                }
-            }
-            let folder = self.folder(Place::Replicas, *disk);
-            match stamp_of(&head.stamps, *disk) {
-                Some(stamp) => {
-                    let file = StampFile::of_replica(stamp.clone(), Some(head.point));
-                    stamps::write_in(&folder, &file)?;
-                    remove_record_in(&folder)?;
-                }
-                None => self.set_point_in(&folder, Some(head.point))?,
-            }
-        }
-        // A journal that came back after a power loss would overwrite a later point.
-        remove_durably(path)
+        // A file that the point lacks is deleted.
+        let all = FirmwareFile::ALL.iter();
+        Ok(all.map(|file| (*file, firmware.remove(file))).collect())
     }
 
     fn write_firmware(
@@ -676,7 +735,10 @@ fn first_disk_of(journal: &Path) -> Option<DiskId> {
 /// Reads a whole journal, to find damage.
 fn read_to_end(journal: &Path) -> io::Result<()> {
     let mut file = BufReader::new(File::open(journal)?);
-    read_message::<JournalHead>(&mut file)?;
+    let head: JournalHead = read_message(&mut file)?;
+    if head.point.segment.is_some() {
+        return segments::read_checked(journal, &head).map(drop);
+    }
     while stream::decode(&mut |buffer| file.read_exact(buffer))?.is_some() {}
     Ok(())
 }

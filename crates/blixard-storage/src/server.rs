@@ -14,6 +14,7 @@ use crate::attachment;
 use crate::context::Context;
 use crate::migration::Departures;
 use crate::queries::Queries;
+use crate::replica::lossless::{self, Streams};
 use crate::replica::{Receivers, source};
 use crate::wire::flow::{AnswerStreams, Channels};
 use crate::wire::{self, Asker, Request};
@@ -26,6 +27,7 @@ pub(crate) struct Server {
     pub(crate) context: Arc<Context>,
     pub(crate) queries: Queries,
     pub(crate) receivers: Receivers,
+    pub(crate) streams: Streams,
     pub(crate) departures: Departures,
 }
 
@@ -57,6 +59,7 @@ impl Server {
             queries,
             receivers,
             departures,
+            ..
         } = self;
         let request = wire::receive(&mut streams.recv);
         let request = tokio::time::timeout(REQUEST_TIMEOUT, request).await??;
@@ -88,6 +91,9 @@ impl Server {
             Request::Point { group, disks, held } => {
                 let wanted = source::WantedPoint { group, disks, held };
                 source::send_point(context, receivers, wanted, asker, streams).await
+            }
+            Request::Stream { group, disks } => {
+                lossless::send_stream(&self.streams, receivers, group, disks, asker, streams).await
             }
             Request::Objects { vm, objects } => {
                 source::send_objects(context, vm, objects, asker, streams).await

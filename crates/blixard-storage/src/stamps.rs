@@ -101,10 +101,18 @@ fn own_disks(context: &Context, disks: &[DiskId]) -> io::Result<CopyContent> {
 fn replicas(context: &Context, disks: &[DiskId]) -> io::Result<Vec<CopyContent>> {
     let mut by_point: Vec<(PointInfo, CopyContent)> = Vec::new();
     for disk in disks.iter().copied() {
-        let Some(copy) = context.files.copy_of(disk)? else {
+        let Some(mut copy) = context.files.copy_of(disk)? else {
             continue;
         };
         let point = copy.point;
+        let is_in_sync = context.raft.read(|state| {
+            let vm = state.group_id_of(disk).owning_vm();
+            state.is_in_sync(vm, context.me, point.stream)
+        });
+        if is_in_sync {
+            // Its stamp is that of its last checkpoint, but it has more flushed writes than any later point.
+            copy.stamp = copy.stamp.map(|stamp| stamp.at_end_of_branch());
+        }
         match by_point.iter_mut().find(|(other, _)| *other == point) {
             Some((_, content)) => drop(content.disks.insert(disk, copy.stamp)),
             None => {

@@ -1,7 +1,12 @@
 //! Facts about a VM for code that reads or replaces its disk.
 
+use std::time::Duration;
+
+use anyhow::Context;
 use blixard_core::stamp::StampReport;
-use blixard_core::{AgentStepKind, DiskId, ImageId, Manifest, Stamp, State, VmId};
+use blixard_core::{
+    AgentStepKind, AvailabilityChange, Change, DiskId, ImageId, Manifest, Stamp, State, VmId,
+};
 use blixard_hypervisor::{BaseDisk, Launch, VmState};
 use blixard_runtime::tasks;
 
@@ -10,6 +15,8 @@ use super::launch::{ImageFiles, LaunchNumbers, describe, image_files, image_path
 
 const NO_IMAGE: &str = "the node is fetching the VM's image";
 const NOT_HERE: &str = "the VM is not on this node";
+/// Time for which the launch of a guest that may be in sync waits for the end of its node's fence.
+const FENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Agent {
     /// Describes a VM of this node, with the complete files of its image. The error says what the caller has to wait
@@ -124,6 +131,29 @@ impl Agent {
             return Ok(None);
         }
         Ok(self.complete_files(id, image).await?.disk)
+    }
+
+    /// Has the cluster record that a VM is not in sync, before a new guest gets its disks. The guard of that guest holds
+    /// no flush, and the disks may have writes that the replica has never got.
+    pub(super) async fn leave_sync(&self, vm: VmId) -> anyhow::Result<()> {
+        let raft = &self.inner.raft;
+        if !raft.read(|state| state.has_to_leave_sync(vm)) {
+            return Ok(());
+        }
+        // A fenced node may not leave. It gets its lease back within moments, unless the VM fails over first.
+        let unfenced = self.await_state(|state| !state.is_fenced(self.inner.me));
+        let _ = tokio::time::timeout(FENCE_TIMEOUT, unfenced).await;
+
+        let placement = raft.read(|state| state.vms.get(&vm)?.placement);
+        let at = placement.context("the VM has no host")?;
+        let reason = "its guest starts".to_owned();
+        let change = Change::Availability(AvailabilityChange::LeaveSync { vm, at, reason });
+        let needed = "the cluster has to record the start of a guest with an RPO of 0";
+        self.propose(change)
+            .await
+            .context(needed)?
+            .context(needed)?;
+        Ok(())
     }
 
     /// Opens the stamps of a VM's disks before its guest gets them: an open stamp says that a guest may have written to

@@ -239,6 +239,7 @@ impl Agent {
             restarts,
         } = numbers;
         let launch = self.describe_run(vm, numbers).await?;
+        self.leave_sync(vm).await?;
         self.open_stamps(vm).await?;
 
         tracing::info!(%vm, name = %launch.name, epoch, run, restarts, "launching a vm");

@@ -28,6 +28,8 @@ pub enum NodeStep {
     Relocate(DiskId),
     /// Reads the stamp of a disk that this node has itself, not as a replica, and reports the stamp.
     Stamp(DiskId),
+    /// Lets a VM with an RPO of zero go on when its stream has ended, and invites its replicas to a new stream.
+    Lossless(VmId),
 }
 
 /// Facts that a step waits for between two attempts. A change ends the wait.
@@ -67,6 +69,8 @@ impl NodeStep {
             Self::Relocate(_) => (500, 60_000),
             Self::Stamp(_) => (200, 15_000),
             Self::Schedules | Self::Disk(_) | Self::Moves(_) => (200, 5_000),
+            // The flushes of a guest may wait meanwhile.
+            Self::Lossless(_) => (100, 1_000),
         };
         (first_ms << doublings).min(longest_ms)
     }
@@ -83,6 +87,7 @@ impl NodeStep {
             | Self::Import(_)
             | Self::Relocate(_)
             | Self::Stamp(_)
+            | Self::Lossless(_)
             | Self::Attachments(_) => false,
         }
     }
@@ -166,6 +171,7 @@ impl State {
             NodeStep::Attachments(vm) => ("serve what is attached to", Some(DiskId::of_vm(vm))),
             NodeStep::Relocate(disk) => ("change the pool of", Some(disk)),
             NodeStep::Stamp(disk) => ("read the stamp of", Some(disk)),
+            NodeStep::Lossless(vm) => ("end the stream of", Some(DiskId::of_vm(vm))),
             NodeStep::Moves(vm) => ("clean up after a move of", Some(DiskId::of_vm(vm))),
             NodeStep::Disk(disk_step) => match disk_step {
                 DiskStep::Create(disk) => ("create", Some(disk)),

@@ -55,6 +55,8 @@ impl Availability {
             return;
         }
 
+        self.inner.services.storage.leave_streams().await;
+
         // With this flag, the next regular renewal asks for `LONG_LEASE_MS`.
         self.inner.is_stopping.store(true, Ordering::Relaxed);
         let granted = async {

@@ -46,6 +46,7 @@ async fn attempt(
         NodeStep::Attachments(vm) => storage.attachments.update(vm).boxed().await,
         NodeStep::Relocate(disk) => storage.pools.relocate(disk).boxed().await,
         NodeStep::Stamp(disk) => storage.update_stamp(disk).boxed().await,
+        NodeStep::Lossless(vm) => storage.attempt_lossless(vm).boxed().await,
         NodeStep::Import(id) => import::attempt(&server, id).boxed().await,
     }
 }

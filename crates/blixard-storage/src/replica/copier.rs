@@ -1,12 +1,13 @@
 //! Keeps the replicas on this node up to date: asks each group's node for a point twice within the RPO, and copies the
-//! VM's snapshots in between. While the guest writes nothing, `idle.rs` takes the replica over.
+//! VM's snapshots in between. While the guest writes nothing, `idle.rs` takes the replica over. A VM with an RPO of
+//! zero sends a stream to one replica instead, which `lossless/` follows.
 
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
-use blixard_consensus::runner::Repeat;
+use blixard_consensus::runner::{HeldLocks, Repeat};
 use blixard_core::steps::{CopyRound, CopyStep, PointInfo, ReceiveMode, ReplicaSource};
 use blixard_core::{DiskId, PointId, State, StorageReport, VmId};
 use blixard_repository::{Object, Progress, VmStore};
@@ -28,6 +29,8 @@ const UPDATES_MAX: usize = 8;
 const POLL_EVERY: Duration = Duration::from_millis(500);
 /// Interval at which a replica that works on one point for long tells the group's node that it is alive.
 const HEARTBEAT_EVERY: Duration = Duration::from_secs(5);
+/// A replica asks for a stream once a round takes less than this time, or no less than the round before.
+const QUICK_ROUND_TIME: Duration = Duration::from_secs(5);
 /// Kind of the error with which the copy of a snapshot makes way for the next point.
 const TIME_IS_OVER: io::ErrorKind = io::ErrorKind::WouldBlock;
 
@@ -113,12 +116,14 @@ impl ReplicaCopier {
         let started = Instant::now();
         let delay = Delay::default();
         let result = tokio::select! {
-            result = self.round(&source, &delay) => result,
+            result = self.round_and_stream(&source, &delay) => result,
             () = self.send_heartbeats(&source, &delay) => return Ok(Repeat::After(Duration::ZERO)),
         };
 
         let end = match result {
-            Ok(end) => end,
+            Ok(Some(end)) => end,
+            // The replica lacks the writes since the end of its stream.
+            Ok(None) => return Ok(Repeat::After(Duration::ZERO)),
             Err(error) => {
                 self.report_failure(&source, &error).await;
                 return Err(error);
@@ -137,6 +142,70 @@ impl ReplicaCopier {
             return Ok(Repeat::After(idle::SYNC_EVERY));
         }
         Ok(Repeat::After(period.saturating_sub(started.elapsed())))
+    }
+
+    /// Updates a replica once. If its VM has an RPO of zero, it then follows a stream. Returns `None` at the end of such
+    /// a stream.
+    async fn round_and_stream(
+        &self,
+        source: &ReplicaSource,
+        delay: &Delay,
+    ) -> io::Result<Option<RoundEnd>> {
+        let Context { raft, me, .. } = &*self.context;
+        let vm = source.group.id.owning_vm();
+        let mut earlier_time = Duration::MAX;
+        loop {
+            let started = Instant::now();
+            let end = self.round(source, delay).await?;
+            if raft.read(|state| state.sync_attempt(vm, source.node, *me).is_err()) {
+                return Ok(Some(end));
+            }
+
+            // The replica stores a stream without applying it, until it has one more point. So that point should be small.
+            let time = started.elapsed();
+            if time < QUICK_ROUND_TIME || time >= earlier_time {
+                let has_followed = super::lossless::follow(&self.context, self, source).await?;
+                return Ok(if has_followed { None } else { Some(end) });
+            }
+            earlier_time = time;
+        }
+    }
+
+    /// Fetches one point, and nothing else.
+    pub(crate) async fn copy_point(&self, source: &ReplicaSource) -> io::Result<Option<PointInfo>> {
+        let _turn = self.updates.acquire().await;
+        let Some(received) = receive::receive(&self.context, source, false).await? else {
+            return Ok(None);
+        };
+        let point = received.point();
+        received
+            .flush(&self.context, self.promised_bytes.clone())
+            .await?;
+        Ok(Some(point))
+    }
+
+    /// Keeps the snapshots of a replica up to date until a time, for a caller that has the locks of its disks.
+    pub(crate) async fn copy_snapshots_until(
+        &self,
+        group: DiskId,
+        locks: &Arc<HeldLocks>,
+        until: Instant,
+    ) {
+        let mut copied = None;
+        while Instant::now() < until {
+            if let Some(source) = self.source_of(group)
+                && copied.as_ref() != Some(&source)
+            {
+                let vm = group.owning_vm();
+                // The next call tries again. The replica's status shows the snapshots that it lacks.
+                let synced = self.sync_snapshots(vm, &source, Some(locks.clone()), until);
+                if let Err(error) = synced.await {
+                    tracing::debug!(%vm, %error, "cannot copy the snapshots of a replica");
+                }
+                copied = Some(source);
+            }
+            tokio::time::sleep(POLL_EVERY).await;
+        }
     }
 
     /// Tells the source that the replica is alive. Returns when the group has another node or other disks.
@@ -327,7 +396,7 @@ impl ReplicaCopier {
         };
         let period = Duration::from_millis(source.period_ms());
         let until = (started + period).max(Instant::now() + period / 2);
-        match self.sync_snapshots(vm, source, until).await {
+        match self.sync_snapshots(vm, source, None, until).await {
             Err(error) if error.kind() == TIME_IS_OVER => Ok(()),
             Err(error) => Err(io::Error::new(
                 error.kind(),
@@ -337,11 +406,12 @@ impl ReplicaCopier {
         }
     }
 
-    /// Gives the replica of a VM exactly the snapshots of the VM.
+    /// Gives the replica of a VM exactly the snapshots of the VM. Takes the locks of its disks, unless the caller has them.
     async fn sync_snapshots(
         &self,
         vm: VmId,
         source: &ReplicaSource,
+        locks: Option<Arc<HeldLocks>>,
         until: Instant,
     ) -> io::Result<()> {
         let context = &self.context;
@@ -354,7 +424,10 @@ impl ReplicaCopier {
         }
 
         let SnapshotWork { unwanted, missing } = work;
-        let locks = context.lock(&source.group.disk_ids()).await;
+        let locks = match locks {
+            Some(locks) => locks,
+            None => Arc::new(context.lock(&source.group.disk_ids()).await),
+        };
         let (progress, _cancel_on_drop) = context.guarded_progress(&[group]);
         let session = context.peers.session(source.node, progress).await?;
         let copied = context.blocking(move |context| {

@@ -4,6 +4,7 @@
 //! copier.rs      keeps a replica on this node up to date
 //! idle.rs        asks for all idle replicas at once whether they still have all writes
 //! receive.rs     writes one point to a replica
+//! lossless/      streams all writes of a VM with an RPO of zero to one replica
 //! source.rs      sends points and snapshots of this node's disks
 //! receivers.rs   knows how old their replicas are, and reports those that fall behind
 //! promote.rs     turns replicas, and entries of the trash, into disks
@@ -16,6 +17,7 @@ pub(crate) mod collect;
 mod copier;
 pub(crate) mod discard;
 mod idle;
+pub(crate) mod lossless;
 pub(crate) mod promote;
 mod receive;
 mod receivers;

@@ -165,6 +165,7 @@ fn receive_point(
         stamps,
         bases,
         renewed,
+        disk_bytes: Vec::new(),
     };
 
     let mut journal = files.begin_journal(group.id, &head)?;

@@ -20,6 +20,7 @@ use tokio::sync::OwnedMutexGuard;
 
 use crate::context::Context;
 use crate::point::replica_receiver;
+use crate::replica::lossless::Streams;
 use crate::wire::{IdlePoint, News, Request, Status, Unchanged};
 
 /// Shortest and longest interval at which the ages of a group's replicas are checked.
@@ -29,6 +30,9 @@ const WATCH_EVERY_MAX: Duration = Duration::from_secs(10);
 const REFRESH_EVERY: Duration = Duration::from_millis(500);
 /// A replica has fallen behind when it is older than twice the RPO and this time, which covers a restart of a node.
 const BEHIND_MARGIN_MS: u64 = 10_000;
+
+/// The replicas of a VM with an RPO of zero have fallen behind when none has been in sync for this time.
+const DEGRADED_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Number of sent points whose times the source remembers for each replica. A replica's confirmation of one point may
 /// arrive after the next point has begun.
@@ -104,6 +108,7 @@ impl Receiver {
 #[derive(Clone)]
 pub(crate) struct Receivers {
     context: Arc<Context>,
+    streams: Streams,
     known: Arc<Mutex<BTreeMap<(DiskId, NodeId), Receiver>>>,
 }
 
@@ -182,9 +187,10 @@ struct Lag {
 }
 
 impl Receivers {
-    pub(crate) fn new(context: Arc<Context>) -> Self {
+    pub(crate) fn new(context: Arc<Context>, streams: Streams) -> Self {
         Self {
             context,
+            streams,
             known: Arc::default(),
         }
     }
@@ -207,13 +213,13 @@ impl Receivers {
     }
 
     /// Waits until no other point is read for a replica.
-    pub(super) async fn turn(&self, group: DiskId, node: NodeId) -> OwnedMutexGuard<()> {
+    pub(crate) async fn turn(&self, group: DiskId, node: NodeId) -> OwnedMutexGuard<()> {
         let turn = self.with(group, node, |receiver| receiver.turn.clone());
         turn.lock_owned().await
     }
 
     /// Records that a point for a replica is about to be taken.
-    pub(super) fn note_sent(&self, group: DiskId, node: NodeId, mark: PointMark) {
+    pub(crate) fn note_sent(&self, group: DiskId, node: NodeId, mark: PointMark) {
         self.with(group, node, |receiver| {
             receiver.sent.push_front((mark, now_ms()));
             receiver.sent.truncate(SENT_POINTS_MAX);
@@ -418,6 +424,7 @@ impl Receivers {
             }
             None => None,
         };
+        self.streams.describe(id.owning_vm(), &mut view);
         view
     }
 
@@ -452,6 +459,15 @@ impl Receivers {
     /// Checks the age of a replica. A replica falls behind at twice the RPO and a margin, and catches up only within the
     /// RPO.
     fn lag(&self, listed: &Listed, node: NodeId, replica: Replica, watched_since_ms: u64) -> Lag {
+        // A first copy takes its own time, and the VM's status already shows that HA is not active.
+        if replica.is_whole()
+            && let Some(degraded_for) = self.streams.degraded_for(listed.group.id.owning_vm())
+        {
+            let margin = DEGRADED_TIME_MAX.saturating_sub(degraded_for);
+            let is_behind = margin.is_zero() || replica.is_behind();
+            return Lag { is_behind, margin };
+        }
+
         let rpo_ms = listed.group.rpo.ms();
         let now_ms = now_ms();
         self.with(listed.group.id, node, |receiver| {

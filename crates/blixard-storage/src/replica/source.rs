@@ -165,6 +165,12 @@ async fn plan_point(
         }
         info.version = state.version_at_rest(&group);
         info.login = login_of(state, &group);
+        // The guard answers no flush beyond the stream while the record exists, so this point has all flushed writes too.
+        if let Some(record) = state.sync_of(id.owning_vm())
+            && record.replica == node
+        {
+            info.stream = Some(record.stream);
+        }
         tracking.receivers = receivers_of(state, id);
         Ok(group)
     })?;

@@ -8,7 +8,7 @@ use blixard_consensus::Raft;
 use blixard_core::{EndpointId, NodeId, VmId};
 use blixard_repository::{Object, Progress};
 use blixard_runtime::{backoff, tasks};
-use blixard_transport::{Connection, Protocol, Transport};
+use blixard_transport::{Connection, Protocol, RecvStream, SendStream, Transport};
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
 
@@ -42,12 +42,18 @@ impl Peers {
         request: &Request,
         limit: Duration,
     ) -> io::Result<T> {
-        let asked = async {
-            let (_, connection) = self.connect(node).await?;
-            let (answer, ..) = ask(&connection, request).await?;
-            Ok(answer)
-        };
-        tokio::time::timeout(limit, asked).await?
+        let (answer, ..) = tokio::time::timeout(limit, self.open(node, request)).await??;
+        Ok(answer)
+    }
+
+    /// Sends a request. Returns the first message of its answer, and the streams for the rest of the exchange.
+    pub(crate) async fn open<T: DeserializeOwned>(
+        &self,
+        node: NodeId,
+        request: &Request,
+    ) -> io::Result<(T, SendStream, RecvStream)> {
+        let (_, connection) = self.connect(node).await?;
+        ask(&connection, request).await
     }
 
     /// Sends a request that changes nothing, and repeats it within the time limit while the node cannot be reached.
@@ -90,14 +96,19 @@ impl Peers {
     }
 
     pub(crate) fn link(&self, peer: EndpointId, progress: Progress) -> Link {
-        let round_trips = self.transport.round_trips();
         Link {
             runtime: tasks::bulk(),
             limits: self.limits.clone(),
             peer,
-            round_trip: round_trips.get(&peer).copied().unwrap_or_default(),
+            round_trip: self.round_trip(peer),
             progress,
         }
+    }
+
+    /// Returns the round trip to a peer, or zero if it is not known.
+    pub(crate) fn round_trip(&self, peer: EndpointId) -> Duration {
+        let round_trips = self.transport.round_trips();
+        round_trips.get(&peer).copied().unwrap_or_default()
     }
 
     /// Returns the round trip to each node that this one talks to.

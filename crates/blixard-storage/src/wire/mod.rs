@@ -78,6 +78,9 @@ pub(crate) enum Request {
     },
     /// Asks the node of some groups which of these points still have all writes. The answer is an [`Unchanged`].
     Idle { points: Vec<IdlePoint> },
+    /// Asks the node of a VM for all later writes to these disks. The answer is `null`, or the head of a stream and then
+    /// its entries. From feature level 5 on.
+    Stream { group: DiskId, disks: Vec<DiskId> },
 }
 
 /// Point that all disks of an idle replica have.
@@ -156,6 +159,7 @@ impl Status {
         let info = self.point?;
         let mut point = ReplicaPoint::new(info.at, info.version, self.snapshots);
         point.stamps = self.stamps;
+        point.stream = info.stream;
         Some(point)
     }
 }

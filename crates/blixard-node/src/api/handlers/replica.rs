@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use axum::extract::State;
-use blixard_api::{Fault, ReplicaView};
-use blixard_core::{DiskId, VmName, VolumeName};
+use blixard_api::{Fault, ReplicaView, SyncState, SyncView};
+use blixard_core::{DiskId, NodeId, StreamId, VmName, VolumeName};
 use blixard_runtime::clock;
 use futures::future::join_all;
 
@@ -72,6 +72,9 @@ pub(crate) async fn replicas(server: &Server, id: DiskId) -> Vec<ReplicaView> {
                 view.age_ms = Some(0);
                 view.bytes_at_risk = Some(0);
             }
+            Some(Some(point)) if is_in_sync(server, id, node, point.stream) => {
+                view.set_in_sync(SyncView::new(SyncState::InSync));
+            }
             Some(point) => view.age_ms = point.map(|point| clock::now().since_ms(point.at)),
             None => view.delay = Some("its host does not answer".to_owned()),
         }
@@ -93,4 +96,9 @@ pub(crate) async fn replicas(server: &Server, id: DiskId) -> Vec<ReplicaView> {
         futures::future::Either::Left((None, from_replicas)) => from_replicas.await,
         futures::future::Either::Right((views, from_own)) => from_own.await.unwrap_or(views),
     }
+}
+
+fn is_in_sync(server: &Server, group: DiskId, node: NodeId, stream: Option<StreamId>) -> bool {
+    let raft = &server.inner.raft;
+    raft.read(|state| state.is_in_sync(group.owning_vm(), node, stream))
 }
