@@ -9,6 +9,7 @@ mod container_flags;
 mod create;
 mod equipment;
 mod explain;
+mod flush_cost;
 mod forward;
 mod hardware;
 mod import;

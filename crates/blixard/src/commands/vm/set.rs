@@ -4,7 +4,7 @@ use anyhow::Context;
 use blixard_api::{AdjustedView, Client, ClientError, FaultKind, PutDefinition, VmView};
 use blixard_core::limits::NEW_VCPUS_MAX;
 use blixard_core::{
-    Allow, Applies, Difference, ImageName, Proposal, Publication, RestartPolicy, VmChange,
+    Allow, Applies, Difference, ImageName, Proposal, Publication, RestartPolicy, Rpo, VmChange,
     VmDefinition, VmName, VmPhase,
 };
 use clap::{Args, ValueEnum};
@@ -116,6 +116,9 @@ struct Changed {
     not_live: Option<String>,
     /// Changes of the properties that the lists above do not cover.
     differences: Vec<Difference>,
+    /// Line about the cost of a new RPO of zero.
+    #[serde(skip)]
+    flush_cost: Option<String>,
 }
 
 /// Changes that the flags ask for. `released` fits into a `VmChange`, which nodes of release 0.2.0 accept too. `edits`
@@ -364,6 +367,10 @@ impl Set {
                 at_next_start.extend(names);
             }
         }
+        let mut flush_cost = None;
+        if differences.iter().any(sets_rpo_to_zero) {
+            flush_cost = super::flush_cost::note(client, &vm).await;
+        }
         self.output.show(
             &Changed {
                 vm,
@@ -371,6 +378,7 @@ impl Set {
                 at_next_start,
                 not_live,
                 differences,
+                flush_cost,
             },
             text,
             |changed| super::name_of(&changed.vm),
@@ -384,6 +392,10 @@ fn names_of_changed(properties: &[(&'static str, bool)]) -> Vec<&'static str> {
         .filter(|(_, is_changed)| *is_changed)
         .map(|(name, _)| *name)
         .collect()
+}
+
+fn sets_rpo_to_zero(difference: &Difference) -> bool {
+    difference.property == "rpo" && difference.to.parse() == Ok(Rpo::ZERO)
 }
 
 /// Returns true for a change of a network card, or of hardware that changes while the guest runs.
@@ -482,6 +494,7 @@ fn text(
         at_next_start,
         not_live,
         differences,
+        flush_cost,
     }: &Changed,
 ) -> String {
     let mut text = String::new();
@@ -530,6 +543,7 @@ fn text(
     {
         text += &super::text::gap_note(vm);
     }
+    text.extend(flush_cost.as_deref());
     if text.is_empty() {
         format!("VM {} has these values already\n", vm.name)
     } else {
