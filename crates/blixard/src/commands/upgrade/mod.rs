@@ -3,6 +3,7 @@
 //! The command computes the plan itself, from requests that all releases answer, because no node runs the new release
 //! before the upgrade.
 
+mod protection;
 mod rollout;
 
 use std::collections::BTreeMap;

@@ -8,6 +8,7 @@ use blixard_api::{Client, NodeState, NodeView};
 use blixard_core::{NodeId, Release};
 use serde::Serialize;
 
+use super::protection::ProtectedVms;
 use super::{Step, Upgrade, dependent_vms, steps};
 use crate::failure::{Exit, Failure, exit_of};
 use crate::provision::{Destination, Destinations, Machine, Software, SshFlags};
@@ -51,6 +52,7 @@ pub(super) async fn run(client: &Client, upgrade: Upgrade) -> anyhow::Result<()>
             )));
         };
 
+        let protected = ProtectedVms::read(client).await?;
         let context = || format!("upgrade {}", machine.destination());
         let staging = machine.send(&software).await.with_context(context)?;
         // The upload may have taken minutes, in which another voter can fail.
@@ -64,6 +66,7 @@ pub(super) async fn run(client: &Client, upgrade: Upgrade) -> anyhow::Result<()>
         await_return(client, step.node, software.release()).await?;
         machine.note(&format!("runs {}", software.version));
         upgraded.push(step.node);
+        protected.await_again(client).await?;
     }
 
     let result = Upgraded {
