@@ -10,9 +10,9 @@ import { eventText } from "./text.js";
 const TONES = {
   good: ["ready", "running", "valid", "done", "succeeded", "live", "HA", "attached", "whole", "healthy"],
   warn: `joining pending preparing starting stopping deleting queued paused unknown migrating cordoned draining attaching
-    detaching copying lagging warn warning`
+    detaching copying lagging degraded warn warning`
     .split(/\s+/)
-    .concat("HA at risk"),
+    .concat("HA at risk", "catching up"),
   bad: ["unreachable", "failed", "rejected", "offline", "lost", "stalled", "error", "failure", "damaged", "unhealthy"],
 };
 

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::AtomicU64;
 
-use blixard_core::{NodeId, Role, State, VmPhase, elections};
+use blixard_core::stamp::DiskUse;
+use blixard_core::{DiskId, NodeId, Role, State, VmPhase, elections};
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
@@ -246,6 +247,16 @@ fn cluster_contents(now: &mut Registry, state: &State, me: NodeId, contacts: &No
         "vms_placed",
         "VMs placed on this node",
         state.count_vms_on(me) as u64,
+    );
+    let degraded = state.vms_on(me).filter(|vm| {
+        let runs = state.use_of(DiskId::of_vm(vm.id)) == DiskUse::Open;
+        runs && state.is_lossless(vm) && state.sync_of(vm.id).is_none()
+    });
+    gauge(
+        now,
+        "vms_degraded",
+        "Running VMs of this node that have an RPO of 0 and no replica in sync",
+        degraded.count() as u64,
     );
     replicas(now, state, me);
 }

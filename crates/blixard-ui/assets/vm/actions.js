@@ -113,9 +113,13 @@ function openMigrationForm({ name, node }) {
 }
 
 /** Describes what a failover would lose. @param {Api["FailoverView"]} plan */
-export function failoverText({ to, from, point_at, is_current, is_fenced, lacking_snapshots, loses_memory }) {
+export function failoverText(plan) {
+  const { to, from, point_at, is_current, is_in_sync, is_fenced, lacking_snapshots, loses_memory } = plan;
+  let writes = `Writes after ${time(point_at)} (${ago(point_at)}) are lost.`;
+  if (is_current) writes = "No write is lost.";
+  else if (is_in_sync) writes = "Its replica has every flushed write.";
   const loss = [
-    is_current ? "No write is lost." : `Writes after ${time(point_at)} (${ago(point_at)}) are lost.`,
+    writes,
     lacking_snapshots?.length ? ` Only its old host has the snapshots ${lacking_snapshots.join(", ")}.` : "",
     loses_memory ? " Its saved memory is lost." : "",
   ].join("");

@@ -58,6 +58,14 @@ async function openCdForm(vm, index, isNew) {
   });
 }
 
+/** @type {(copy: Api["ReplicaView"]) => Content} */
+function replicaState({ state, sync, delay }) {
+  if (!sync || state === "copying") return [badge(state), delay && hint(told(delay))];
+  if (sync.state === "catching_up") return badge("catching up");
+  if (sync.state !== "in_sync") return [badge("degraded"), sync.reason && hint(told(sync.reason))];
+  return [badge("whole"), sync.wait_us != null && hint(`Flushes wait ${(sync.wait_us / 1000).toFixed(1)} ms.`)];
+}
+
 /** @type {Tab} */
 export function disksTab(signal, name) {
   const read = resource(() => request("GET /v1/definitions/{name}", { name, stale: true }), signal, { on: /^state$/ });
@@ -72,7 +80,7 @@ export function disksTab(signal, name) {
     empty: () => "It has no replicas. With one, it outlives its host.",
     columns: [
       ["Host", (copy) => copy.node, (copy) => nodeLink(copy.node)],
-      ["State", (copy) => copy.state, (copy) => [badge(copy.state), copy.delay && hint(told(copy.delay))]],
+      ["State", (copy) => copy.state, replicaState],
       ["Age", (copy) => copy.age_ms, (copy) => (copy.age_ms == null ? null : duration(copy.age_ms))],
       [
         "Lacks",
