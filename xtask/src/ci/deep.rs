@@ -74,7 +74,17 @@ pub(super) const CHECKS: &[Step] = &[
     },
     Step {
         name: "failovers",
-        run: |inputs| series(inputs, "binary(e2e) and test(/^failover::/)"),
+        run: |inputs| series(inputs, "binary(e2e) and test(/^failover::[^:]*$/)"),
+        advice: SERIES_ADVICE,
+    },
+    Step {
+        name: "lossless",
+        run: |inputs| {
+            series(
+                inputs,
+                "binary(e2e) and test(/^failover::lossless::no_random_/)",
+            )
+        },
         advice: SERIES_ADVICE,
     },
     Step {

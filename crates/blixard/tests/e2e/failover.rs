@@ -1,5 +1,7 @@
 //! Real guests with `--ha`, on hosts that are cut off, killed, stopped and copied. An observer outside watches them.
 
+mod lossless;
+
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};

@@ -52,7 +52,12 @@ pub(crate) struct Observer(Arc<Mutex<Vec<Boot>>>);
 impl Observer {
     /// Listens on the loopback of each host, which no cut affects, and imports the image `beat`.
     pub(crate) fn start(cluster: &Cluster) -> Self {
-        cluster.import_with_files("beat", QUICK_BOOT, &[("etc/rc.local", SCRIPT.as_bytes())]);
+        Self::with_script(cluster, SCRIPT)
+    }
+
+    /// Starts like [`Self::start`], but the guests run another script with reports of the same form.
+    pub(crate) fn with_script(cluster: &Cluster, script: &str) -> Self {
+        cluster.import_with_files("beat", QUICK_BOOT, &[("etc/rc.local", script.as_bytes())]);
 
         let observer = Self::default();
         (1..=cluster.size()).for_each(|host| observer.listen(cluster, host));
