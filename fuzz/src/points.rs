@@ -26,14 +26,21 @@ pub(crate) fn disk_log_examples() -> Examples {
         header.resize(512, 0);
         header
     };
-    let requests = [
+    let end = request(2, 0, &[]);
+    let write_in_parts = [
         request(1, 512, &[header(8, 2, 0), vec![7; 512]].concat()),
         request(1, 1536, &[8; 512]),
+        end.clone(),
+    ];
+    let discard_and_flush = [
         request(1, 2048, &header(0, 512, 4)),
         request(1, 2560, &header(0, 0, 1)),
-        request(2, 0, &[]),
+        end,
     ];
-    vec![("log".to_owned(), requests.concat())]
+    vec![
+        ("write".to_owned(), write_in_parts.concat()),
+        ("discard".to_owned(), discard_and_flush.concat()),
+    ]
 }
 
 pub(crate) fn disk_server(replies: &[u8]) -> Result<Vec<u8>, String> {
