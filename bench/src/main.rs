@@ -23,6 +23,7 @@ mod fleet;
 mod formation;
 mod guest_disk;
 mod guest_net;
+mod guest_writes;
 mod hop;
 mod https;
 mod idle;
@@ -34,6 +35,7 @@ mod limit;
 mod load;
 mod login;
 mod logs;
+mod lossless;
 mod memory;
 mod migrate;
 mod plan;
@@ -220,6 +222,11 @@ const BENCHES: &[Bench] = &[
         name: "replicate",
         about: "a guest's writes with and without a replica; its traffic and age",
         run: replicate::run,
+    },
+    Bench {
+        name: "lossless",
+        about: "a guest's writes with --rpo 0, the loss of its replica, and the time until it is in sync again",
+        run: lossless::run,
     },
     Bench {
         name: "logs",

@@ -1,10 +1,12 @@
 //! Measures what a replica costs its guest, how much it sends, and how far it lags. It also measures the guest while
 //! the target of a backup hangs.
 //!
-//! Two nodes run on this host, so the replica's work competes with the guest for processors and the disk. The guest's
-//! disk is set to write through, which makes QEMU flush each write.
+//! Two nodes run on this host, so the replica's work competes with the guest for processors and the disk.
 
-use super::latency::{self, Latency, LatencyRows};
+use super::guest_writes::{
+    self, SECONDS, VM, exec, latency_ms, mib_per_second, paced_writes, replicas,
+};
+use super::latency::LatencyRows;
 use super::samples::{Goal, Results, Samples};
 use super::{Request, s3};
 use anyhow::{Context, Result, ensure};
@@ -15,11 +17,8 @@ use std::fs;
 use std::process::Command;
 use std::time::{Duration, Instant};
 use xtask::cluster::{self, Cluster, JoinMode};
-use xtask::{guest, scenarios};
+use xtask::scenarios;
 
-pub(super) const VM: &str = "db";
-/// Each measurement of writes takes this long, which is four points.
-const SECONDS: u32 = 20;
 const RPO: &str = "10s";
 const HANGING: &str = "while the target of a backup hangs";
 const SAMPLE_EVERY: Duration = Duration::from_millis(250);
@@ -27,37 +26,15 @@ const SAMPLE_EVERY: Duration = Duration::from_millis(250);
 const CHANGE: &str = "for i in 0 1 2 3 4; do dd if=/tmp/random of=/dev/vda bs=1M seek=$((100 + i * 10)) oflag=direct; done; \
     for i in $(seq 256); do dd if=/tmp/random of=/dev/vda bs=4k count=1 skip=$i seek=$((60000 + i * 500)) oflag=direct; done";
 const CHANGED_BYTES: f64 = (51 << 20) as f64;
-/// For each line of input, the guest writes 4 KiB to another cluster of its first 200 MiB, and answers with a line.
-const WRITE_FOR_EACH_LINE: &str = "n=0; while read _; do n=$(((n + 16) % 51200)); \
-    dd if=/tmp/random of=/dev/vda bs=4k count=1 seek=$n oflag=direct || exit; echo; done";
-/// Interval of these writes: several times what an emulated guest takes to start `dd`.
-const WRITE_EVERY: Duration = Duration::from_millis(100);
 
 pub(super) fn run(request: &Request) -> Result<Results> {
     let mut cluster = Cluster::new(request.binary, request.interrupt)?;
     cluster.start(1, &JoinMode::NewCluster)?;
     cluster.wait_for_voters(1, 1, 1)?;
-    // Two hosts share no disk. The replica is in memory, so that its flushes do not delay those of the guest.
-    let memory = tempfile::Builder::new()
-        .prefix("blixard-")
-        .tempdir_in("/dev/shm")
-        .context("make a folder in memory")?;
-    std::os::unix::fs::symlink(memory.path(), cluster.data_dir(2))
-        .context("link the replica's data directory")?;
+    let _memory = guest_writes::keep_in_memory(&cluster, 2)?;
     cluster.start(2, &JoinMode::Peer(1))?;
     cluster.wait_for("node 2", |cluster| cluster.ask(2, &["cluster", "status"]))?;
-    cluster.import_guest(1, "tiny", guest::LOGIN_INITRD)?;
-    cluster.ask(
-        1,
-        &[
-            "run", "tiny", "--name", VM, "--node", "1", "--memory", "256M", "--disk", "8G", "--",
-            "true",
-        ],
-    )?;
-    exec(
-        &cluster,
-        "head -c 10485760 /dev/urandom >/tmp/random; echo 'write through' >/sys/block/vda/cache_type",
-    )?;
+    guest_writes::boot(&cluster)?;
     let server = add_s3_target(&mut cluster)?;
 
     let sides = ["without a replica", "with a replica"];
@@ -136,22 +113,6 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     })
 }
 
-fn exec(cluster: &Cluster, script: &str) -> Result<String> {
-    cluster.ask(
-        1,
-        &["vm", "exec", VM, &format!("{{ {script}; }} 2>/dev/null")],
-    )
-}
-
-fn replicas(cluster: &Cluster) -> Result<Vec<Value>> {
-    Ok(
-        cluster.ask_json(1, &["vm", "status", VM])?["replica_status"]
-            .as_array()
-            .cloned()
-            .unwrap_or_default(),
-    )
-}
-
 fn set_replicas(cluster: &mut Cluster, count: usize) -> Result<()> {
     let replicas = count.to_string();
     cluster.ask(1, &["vm", "set", VM, "--replicas", &replicas, "--rpo", RPO])?;
@@ -217,35 +178,6 @@ fn with_hanging_target<T>(
         cluster.ask(1, &["backup", "create", VM])
     })?;
     measured
-}
-
-/// Times writes from this host, whose clock also runs while the guest stands still.
-fn paced_writes(cluster: &Cluster, time: Duration) -> Result<Latency> {
-    let mut writer = cluster.command_to(1, &["vm", "exec", VM, WRITE_FOR_EACH_LINE]);
-    latency::of_echo(&mut writer, WRITE_EVERY, time)
-}
-
-fn latency_ms(cluster: &Cluster) -> Result<f64> {
-    Ok(1000.0 / (mib_per_second(cluster, "bs=4k count=256", 1)? * 256.0))
-}
-
-/// Repeats a `dd` that writes this many MiB in the guest. It overwrites the first 200 MiB again and again.
-fn mib_per_second(cluster: &Cluster, arguments: &str, mib: u32) -> Result<f64> {
-    let script = format!(
-        "now() {{ read t _ </proc/uptime; t=${{t%.*}}${{t#*.}}; }}; now; start=$t; n=0; \
-         while [ $((t - start)) -lt {SECONDS}00 ]; do \
-         dd if=/tmp/random of=/dev/vda {arguments} oflag=direct,seek_bytes seek=$((n % 200))M; n=$((n + {mib})); now; done; \
-         echo $n $((t - start))"
-    );
-    let answer = exec(cluster, &script)?;
-    let numbers: Vec<f64> = answer
-        .split_whitespace()
-        .filter_map(|word| word.parse().ok())
-        .collect();
-    let [written_mib, hundredths] = numbers[..] else {
-        anyhow::bail!("the guest has answered {answer:?}")
-    };
-    Ok(written_mib / hundredths * 100.0)
 }
 
 fn highest_age_s(cluster: &Cluster) -> Result<f64> {

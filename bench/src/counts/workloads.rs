@@ -4,8 +4,9 @@
 //! number of those requests would depend on the time.
 
 use super::Per;
+use crate::guest_writes::VM;
 use crate::load::{self, Driver};
-use crate::replicate::{self, VM};
+use crate::replicate;
 use crate::{backup, transfer};
 use anyhow::{Context, Result, bail, ensure};
 use std::fs;
