@@ -20,6 +20,7 @@ const LAZY_BOOT: &str = "test(/lazy|whole_base/)";
 const COPIES_OF_DISKS: &str =
     "(binary(e2e) and test(/^(points|attachments|replicas|moves|failover|pools)::/))";
 const POOL_KILLS: &str = "(binary(e2e) and test(/^pools::no_kill/))";
+const LOSSLESS: &str = "(binary(e2e) and test(/^failover::lossless::/))";
 const DEVICES: &str = "(binary(e2e) and test(/^hardware::/))";
 const CONTAINERS: &str =
     "(binary(e2e) and test(/^(containers::|container_updates::|container_settings::a_container)/))";
@@ -160,7 +161,7 @@ pub(super) const CHECKS: &[Step] = &[
             with_qemu(
                 inputs,
                 Qemu::NEWEST,
-                &format!("{CONTRACT} or {DEVICES} or {POOL_KILLS} or {CONTAINERS}"),
+                &format!("{CONTRACT} or {DEVICES} or {POOL_KILLS} or {CONTAINERS} or {LOSSLESS}"),
             )
         },
         advice: QEMU_ADVICE,

@@ -28,7 +28,7 @@ pub fn run() -> Result<()> {
     super::run("containers", &script.concat(), &paths)
 }
 
-/// Runs PostgreSQL through an update and the loss of its host, and Redis with another command.
+/// Runs PostgreSQL through an update and losses of its host, and Redis with another command.
 pub fn databases() -> Result<()> {
     prepare(&[setup::SCENARIOS, setup::CONTAINERS].concat())?;
 

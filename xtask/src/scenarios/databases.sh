@@ -14,6 +14,14 @@ is_replicated_since() {
 }
 # Runs a statement in a new container, which reaches db by its name.
 sql() { blixard run --rm "$postgres:17.1" --env PGPASSWORD=secret -- psql -h db -U postgres -Atqc "$1"; }
+# Runs psql outside of the cluster, through `vm forward`.
+outside_sql() {
+    PGPASSWORD=secret chroot "$POSTGRESQL" /usr/lib/postgresql/17/bin/psql -h 127.0.0.1 -U postgres -Atq -v ON_ERROR_STOP=1 "$@"
+}
+# Prints statements that commit one row after the other from this number on, and print the number of each.
+commits_from() { seq "$1" $(($1 + 99999)) | sed 's/.*/insert into commits values (&);\n\\echo &/'; }
+has_lines() { [ "$(wc -l <"$1")" -ge "$2" ]; }
+talk_to() { BLIXARD_NODE_ADDR="$PWD/node$1/node-$1-registry.json"; }
 all_orders="select string_agg(item, ' ' order by item) from orders"
 
 step "umoci builds two versions of PostgreSQL, with an entry point that starts as root, and a health check"
@@ -95,11 +103,39 @@ step "it loses its host, and answers again with its rows"
 soon is_replicated_since "$(date +%s)"
 host=$(blixard vm show db -o json | field node)
 kill_host "$host"
-survivor=$((host % 3 + 1))
-BLIXARD_NODE_ADDR="$PWD/node$survivor/node-$survivor-registry.json"
+talk_to $((host % 3 + 1))
 eventually is_on_another_host "$host"
 eventually has_health healthy
 same "$(sql "$all_orders")" "apple bread cheese"
+
+step "with --rpo 0, it loses its host twenty times, and lacks no row that a client outside has committed"
+blixard vm set db --rpo 0
+sql "create table commits (number integer primary key)"
+committed=0
+for loss in $(seq 21); do
+    start "$host"
+    eventually status_has 'in sync, flushes wait'
+    host=$(blixard vm show db -o json | field node)
+    talk_to $((host % 3 + 1))
+    "$PROGRAM" vm forward db 5432 >forward.log 2>&1 &
+    forward=$!
+    soon outside_sql -c '' 2>/dev/null
+    same "$(outside_sql -c "select count(*) from commits where number <= $committed")" "$committed"
+    [ "$loss" != 21 ] || break
+
+    # A row whose commit the client has not seen may be there too.
+    : >committed
+    commits_from "$(outside_sql -c 'select count(*) + 1 from commits')" | outside_sql >committed 2>/dev/null &
+    client=$!
+    soon has_lines committed $((20 * loss))
+    kill_host "$host"
+    kill "$forward"
+    wait "$forward" "$client" 2>/dev/null || true
+    committed=$(tail -n 1 committed)
+    eventually is_on_another_host "$host"
+    echo "loss $loss: node $host, after row $committed"
+done
+kill "$forward"
 blixard vm stop db
 
 step "Redis runs with another command, and answers a second container"
