@@ -88,14 +88,14 @@ same "$(sql "create table orders (item text); insert into orders values ('apple'
 same "$(blixard vm list -o name)" db
 
 step "an update keeps the rows and the address, and leaves the old root in the trash"
-address=$(shown network) old=$(shown id)
+guest_address=$(shown network) old=$(shown id)
 blixard vm stop db
 has_logged db 'received fast shutdown request'
 has_logged db 'database system is shut down'
 blixard vm set db --image "$postgres:17.2"
 blixard vm start db
 eventually has_health healthy
-same "$(blixard vm exec db -- cat /version) $(shown network)" "17.2 ${address:?}"
+same "$(blixard vm exec db -- cat /version) $(shown network)" "17.2 ${guest_address:?}"
 same "$(sql "insert into orders values ('cheese'); $all_orders")" "apple bread cheese"
 blixard trash list -o json | grep -q "${old:?}"
 

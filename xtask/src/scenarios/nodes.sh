@@ -4,7 +4,10 @@ start() {
     number=$1 && shift
     "$PROGRAM" node --id "$number" --bind "${address:-127.0.0.1}:700$number" --data-dir "node$number" "$@" >>"node$number.log" 2>&1 &
     echo $! >"node$number.pid"
-    until blixard vm list --addr "$PWD/node$number/node-$number-registry.json" >/dev/null 2>&1; do kill -0 $! && sleep 0.1; done
+    until blixard vm list --addr "$PWD/node$number/node-$number-registry.json" >/dev/null 2>&1; do
+        kill -0 $!
+        sleep 0.1
+    done
 }
 kill_node() { kill -KILL "$(cat "node$1.pid")" && { wait "$(cat "node$1.pid")" || true; } 2>/dev/null; }
 # Kills the node that runs db, with its guard and QEMU.
