@@ -18,8 +18,9 @@ use super::samples::{Goal, Results, Samples};
 const REPLICA: u64 = 2;
 /// Each `dd` writes 10 MiB, and flushes once.
 const SEQUENTIAL: &str = "bs=1M conv=fsync";
-/// Time of the writes beside a replica that hangs, which is several times as long as the guest should wait.
-const HANG_TIME: Duration = Duration::from_secs(8);
+/// Time of the writes during which the replica begins to hang, and the time after which it does.
+const WRITE_TIME: Duration = Duration::from_secs(12);
+const HANG_DELAY: Duration = Duration::from_secs(5);
 
 pub(super) fn run(request: &Request) -> Result<Results> {
     let mut cluster = Cluster::new(request.binary, request.interrupt)?;
@@ -50,7 +51,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
         round_trip.add(round_trip_ms(&cluster)?);
         rate[1].add(sequential_rate(&cluster)?);
 
-        let writes = with_hanging_replica(&mut cluster, |it| paced_writes(it, HANG_TIME))?;
+        let writes = with_hanging_replica(&mut cluster, |it| paced_writes(it, WRITE_TIME))?;
         stall.add(writes.max_ms / 1e3);
         with_hanging_replica(&mut cluster, sequential_rate)?;
         guard.add(peak_mib_of_guard(&cluster)?);
@@ -153,13 +154,24 @@ fn round_trip_ms(cluster: &Cluster) -> Result<f64> {
     Ok(cluster::unsigned(replica, "/round_trip_us")? as f64 / 1e3)
 }
 
+/// Stops the replica's node in the middle of a measurement, so that the wait for it is a part of the measured time.
 fn with_hanging_replica<T>(
     cluster: &mut Cluster,
     measure: impl FnOnce(&Cluster) -> Result<T>,
 ) -> Result<T> {
     let node = Pid::from_raw(cluster.pid(REPLICA)?.try_into()?).context("the pid is 0")?;
-    kill_process(node, Signal::STOP)?;
-    let measured = measure(cluster);
+    let (stopped, measured) = std::thread::scope(|scope| {
+        let stopping = scope.spawn(|| {
+            std::thread::sleep(HANG_DELAY);
+            kill_process(node, Signal::STOP)
+        });
+        let measured = measure(cluster);
+        (
+            stopping.join().expect("the thread does not panic"),
+            measured,
+        )
+    });
+    stopped?;
     kill_process(node, Signal::CONT)?;
     await_sync(cluster)?;
     measured
