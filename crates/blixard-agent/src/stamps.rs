@@ -6,7 +6,7 @@
 //! A stamp never makes its copy look newer than it is: a disk is flushed before its stamp is closed, and gets the
 //! position after a point only when the content of that point is fixed. No write of a guest waits for a stamp.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,6 +19,7 @@ use blixard_core::{Actor, BranchId, Change, Command, DiskId, NodeId, Stamp, Stat
 use blixard_hypervisor::{Place, stamp_file};
 use blixard_runtime::{clock, tasks};
 use parking_lot::{Condvar, Mutex};
+use tokio::sync::watch;
 
 use crate::pools::{DISK_FILE, NodePools};
 
@@ -37,6 +38,8 @@ struct Inner {
     /// Own disks whose stamps a thread is changing.
     locked: Mutex<BTreeSet<DiskId>>,
     unlocked: Condvar,
+    /// Own disks with a stream, which has to learn of their other points.
+    watched: Mutex<BTreeMap<DiskId, watch::Sender<()>>>,
 }
 
 /// The right to change the stamps of some own disks.
@@ -110,6 +113,7 @@ impl Stamps {
             root,
             locked: Mutex::default(),
             unlocked: Condvar::new(),
+            watched: Mutex::default(),
         };
         Self {
             inner: Arc::new(inner),
@@ -182,6 +186,27 @@ impl Stamps {
     /// # Errors
     /// When a disk is older than it has been.
     pub fn begin_point(&self, disks: &[DiskId], held: &[Stamp]) -> io::Result<PendingPoint> {
+        let pending = self.begin_checkpoint(disks, held)?;
+        // A checkpoint that this causes waits for the lock, and so gets a later stamp.
+        let watched = self.inner.watched.lock();
+        for sender in disks.iter().filter_map(|disk| watched.get(disk)) {
+            sender.send_replace(());
+        }
+        Ok(pending)
+    }
+
+    /// Returns a receiver that changes at each point of an own disk, apart from the checkpoints of its stream.
+    pub fn watch_points(&self, disk: DiskId) -> watch::Receiver<()> {
+        let mut watched = self.inner.watched.lock();
+        watched.retain(|_, sender| !sender.is_closed());
+        watched.entry(disk).or_default().subscribe()
+    }
+
+    /// Prepares a point like [`Self::begin_point`], for the stream of these disks.
+    ///
+    /// # Errors
+    /// When a disk is older than it has been.
+    pub fn begin_checkpoint(&self, disks: &[DiskId], held: &[Stamp]) -> io::Result<PendingPoint> {
         let mut pending = PendingPoint {
             stamps: Vec::new(),
             later: Vec::new(),

@@ -55,6 +55,8 @@ pub mod stamp;
 mod state;
 #[doc(hidden)]
 pub mod steps;
+#[doc(hidden)]
+pub mod stream;
 pub mod team;
 mod text;
 pub mod trash;

@@ -14,7 +14,7 @@ use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use blixard_hypervisor::write_log::{Entry, EntryKind, HEADER_BYTES};
+use blixard_core::stream::{Entry, EntryKind, HEADER_BYTES};
 use blixard_hypervisor::{CHUNK_BYTES, Piece};
 
 /// Position of the first entry. The first segment of a stream gets its head after its entries, so the head has room.

@@ -105,14 +105,9 @@ fn replicas(context: &Context, disks: &[DiskId]) -> io::Result<Vec<CopyContent>>
             continue;
         };
         let point = copy.point;
-        let is_in_sync = context.raft.read(|state| {
-            let vm = state.group_id_of(disk).owning_vm();
-            state.is_in_sync(vm, context.me, point.stream)
-        });
-        if is_in_sync {
-            // Its stamp is that of its last checkpoint, but it has more flushed writes than any later point.
-            copy.stamp = copy.stamp.map(|stamp| stamp.at_end_of_branch());
-        }
+        copy.stamp = context
+            .raft
+            .read(|state| state.stamp_for_recovery(context.me, &copy));
         match by_point.iter_mut().find(|(other, _)| *other == point) {
             Some((_, content)) => drop(content.disks.insert(disk, copy.stamp)),
             None => {

@@ -5,6 +5,7 @@ use crate::VolumeName;
 use crate::cluster::{ClientRole, FeatureLevel};
 use crate::device::DeviceChange;
 use crate::disk::StorageReport;
+use crate::host::HostFeature;
 use crate::lease::AvailabilityChange;
 use crate::migration::{MigrationChange, MigrationStep};
 use crate::operation::OperationChange;
@@ -28,6 +29,11 @@ impl Change {
                 | AvailabilityChange::LeaveSync { .. }
                 | AvailabilityChange::MoveInSync { .. },
             ) => FeatureLevel::FIFTH,
+            Self::Move(MigrationChange::ReportHypervisor(_, hypervisor))
+                if hypervisor.lacks(HostFeature::WriteLog) =>
+            {
+                FeatureLevel::FIFTH
+            }
             Self::Policy(change) if change.has_rpo_of_zero() => FeatureLevel::FIFTH,
             Self::ReportStorage {
                 report: StorageReport::ImageOfCopy { .. },

@@ -144,15 +144,6 @@ impl State {
         Some(begin_branch(self, disk, origin, displaced, occasion))
     }
 
-    /// Returns the stamp that stands for the content of a promoted replica which was in sync. That replica has every
-    /// flushed write of its branch. Other copies may have a later position, and must not count as newer content.
-    pub fn stamp_of_replica_in_sync(stamp: &Stamp, occasion: Occasion) -> Stamp {
-        if stamp.has_begun_with(occasion.branch) {
-            return stamp.clone();
-        }
-        stamp.at_end_of_branch()
-    }
-
     /// Returns true if the replica that was chosen for a promotion still has the chosen content, as far as is known.
     ///
     /// A pool that becomes unavailable during the promotion may be mounted again with older content. The result is then

@@ -5,6 +5,7 @@ use super::refusal::DefinitionRefusal;
 use super::update::{is_update, update_steps};
 use crate::cluster::FeatureLevel;
 use crate::document::{ConfigFile, ConfigSource};
+use crate::host::HostFeature;
 use crate::image::Image;
 use crate::limits::{self, VMS_MAX, check_limit};
 use crate::vm::{
@@ -174,6 +175,9 @@ pub(super) fn changed_record(
     )?;
     state.check_pool_of(DiskId::of_vm(before.id), &definition.pool)?;
     let present = state.definition(before);
+    if definition.rpo.is_zero() && !present.rpo.is_zero() {
+        check_host_logs_writes(state, before)?;
+    }
     state.check_added_devices(
         &definition.hardware.devices,
         Some(&present.hardware.devices),
@@ -522,6 +526,21 @@ fn check_lossless(state: &State, definition: &VmDefinition) -> Result<(), Reject
     }
     if definition.hardware.tpm {
         return Err(VmRefusal::LosslessWithTpm.into());
+    }
+    Ok(())
+}
+
+/// Refuses a new RPO of zero for a VM that would stay degraded on its host.
+fn check_host_logs_writes(state: &State, vm: &Vm) -> Result<(), Rejection> {
+    if let Some(at) = vm.placement
+        && let Some(host) = state.abilities_of(at.node)
+        && let Some(lack) = host.lacking.get(&HostFeature::WriteLog)
+    {
+        let refusal = VmRefusal::LosslessOnOldHost {
+            node: at.node,
+            reason: lack.reason.clone(),
+        };
+        return Err(refusal.into());
     }
     Ok(())
 }

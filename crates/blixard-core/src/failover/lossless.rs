@@ -12,12 +12,17 @@
 //!
 //! So the guard holds flushes for as long as the record exists. Removing the record is always safe.
 
+use crate::copies::ReplicaCopy;
 use crate::disk::DiskGroup;
+use crate::host::HostFeature;
 use crate::lease::{self, SyncAttempt, SyncRecord};
 use crate::limits::{self, Checked, EVENT_REASON_BYTES_MAX};
 use crate::point::PointInfo;
+use crate::stamp::Stamp;
 use crate::vm::{Placement, Rpo, Vm};
-use crate::{BlobHash, DiskBus, DiskId, HolderId, NodeId, Rejection, State, StreamId, VmId};
+use crate::{
+    BlobHash, BranchId, DiskBus, DiskId, HolderId, NodeId, Rejection, State, StreamId, VmId,
+};
 
 #[doc(hidden)]
 impl State {
@@ -55,12 +60,32 @@ impl State {
             .is_some_and(|record| record.replica == node && Some(record.stream) == stream)
     }
 
-    /// Returns true if a replica with this point was in sync when its VM has failed over to it.
-    pub fn was_in_sync(&self, disk: DiskId, point: &PointInfo) -> bool {
-        let vm = self.group_id_of(disk).owning_vm();
+    /// Returns the stamp by which a recovery ranks the replica of a disk on a node.
+    ///
+    /// A replica in sync has the stamp of its last checkpoint, but more flushed writes than any later point.
+    pub fn stamp_for_recovery(&self, node: NodeId, copy: &ReplicaCopy) -> Option<Stamp> {
+        let stamp = copy.stamp.as_ref()?;
+        let vm = self.group_id_of(stamp.disk()).owning_vm();
+        if self.is_in_sync(vm, node, copy.point.stream) {
+            return Some(stamp.at_end_of_branch());
+        }
+        Some(stamp.clone())
+    }
+
+    /// Returns the stamp that stands for the content of a replica when its promotion begins a branch.
+    ///
+    /// A replica that was in sync has every flushed write of its branch. Other copies may have a later position, and
+    /// must not count as newer content.
+    pub fn origin_of_promotion(&self, stamp: &Stamp, point: &PointInfo, branch: BranchId) -> Stamp {
+        let vm = self.group_id_of(stamp.disk()).owning_vm();
         let protection = self.availability.protections.get(&vm);
-        point.stream.is_some()
-            && protection.is_some_and(|protection| protection.promoted_stream == point.stream)
+        let was_in_sync = point.stream.is_some()
+            && protection.is_some_and(|protection| protection.promoted_stream == point.stream);
+        // An interrupted attempt may have begun the branch already.
+        if was_in_sync && !stamp.has_begun_with(branch) {
+            return stamp.at_end_of_branch();
+        }
+        stamp.clone()
     }
 
     /// Returns true if a VM has a record, or may get one. Its node must then propose `LeaveSync` before it starts a
@@ -98,6 +123,11 @@ impl State {
         let (Some(group), Some(at)) = (group, vm.placement) else {
             return Err("the VM has another host");
         };
+        if self.host_lacks(me, HostFeature::WriteLog) {
+            return Err(
+                "the QEMU of its host cannot hold flushes, as `blixard doctor` there explains",
+            );
+        }
         if vm.is_run_over() {
             return Err("the guest does not run");
         }

@@ -25,6 +25,8 @@ pub(crate) enum Unfit {
 pub(crate) struct Fallbacks {
     is_emulated: bool,
     lacks_private_network: bool,
+    /// A VM with an RPO of zero would stay degraded.
+    lacks_write_log: bool,
 }
 
 impl State {
@@ -35,8 +37,8 @@ impl State {
 
     /// Returns true if a node has reported that it lacks a feature.
     pub(crate) fn host_lacks(&self, node: NodeId, feature: HostFeature) -> bool {
-        self.abilities_of(node)
-            .is_some_and(|host| host.lacking.contains_key(&feature))
+        let hypervisor = self.moves.hypervisors.get(&node);
+        hypervisor.is_some_and(|hypervisor| hypervisor.lacks(feature))
     }
 
     /// Checks that a host has all that a VM needs with this definition.
@@ -69,6 +71,8 @@ impl State {
             is_emulated: hypervisor.is_none_or(|hypervisor| hypervisor.accelerator != KVM),
             lacks_private_network: self.host_lacks(node, HostFeature::Router)
                 && definition.card().is_private(),
+            lacks_write_log: self.host_lacks(node, HostFeature::WriteLog)
+                && self.policies.rpo(definition).is_zero(),
         }
     }
 
@@ -183,6 +187,8 @@ fn is_needed(feature: HostFeature, definition: &VmDefinition, has_uefi: bool) ->
         // Emulation replaces KVM, and the user-mode network replaces the router. For a card that cannot do without the
         // router, `check_host` separately requires the network `private`.
         HostFeature::Kvm | HostFeature::Router => false,
+        // After the loss of its host, a VM that runs degraded is better than none.
+        HostFeature::WriteLog => false,
         HostFeature::Uefi => has_uefi && !is_secure,
         HostFeature::SecureBoot => is_secure,
         HostFeature::Tpm => hardware.tpm,

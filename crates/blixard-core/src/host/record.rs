@@ -56,6 +56,8 @@ pub enum HostFeature {
     E1000e,
     /// KVM inside of guests.
     Nested,
+    /// The log of a guest's writes, which an RPO of zero needs. Nodes report its lack from feature level 5 on.
+    WriteLog,
 }
 
 /// Cause of a missing feature.
@@ -164,6 +166,7 @@ impl HostFeature {
             Self::Sata => "has no SATA",
             Self::E1000e => "has no e1000e",
             Self::Nested => "has no nested virtualisation",
+            Self::WriteLog => "cannot keep an RPO of 0",
         }
     }
 }
@@ -194,6 +197,14 @@ pub struct Hypervisor {
     /// Architecture of its guests.
     #[serde(default, skip_serializing_if = "crate::Architecture::is_default")]
     pub architecture: Architecture,
+}
+
+impl Hypervisor {
+    /// Returns true if the host has reported that it lacks a feature.
+    pub(crate) fn lacks(&self, feature: HostFeature) -> bool {
+        let abilities = self.abilities.as_ref();
+        abilities.is_some_and(|host| host.lacking.contains_key(&feature))
+    }
 }
 
 /// Cuts a text to the length of a reason, and replaces its control characters.

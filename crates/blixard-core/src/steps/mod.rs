@@ -12,9 +12,11 @@
 //! arrival.rs     the new node of a migration
 //! departure.rs   the old node of a migration
 //! migrations.rs  the migrations that a node follows, and what they leave behind
+//! sync.rs        a VM with an RPO of zero gets in sync, or goes on without its replica
 //! ```
 //!
-//! Uses `attachment`, `cluster`, `copies`, `disk`, `failover`, `image`, `migration`, `point`, `pool`, `stamp`, `vm`.
+//! Uses `attachment`, `cluster`, `copies`, `disk`, `failover`, `image`, `lease`, `migration`, `point`, `pool`, `stamp`,
+//! `vm`.
 
 mod arrival;
 mod copy;
@@ -24,6 +26,7 @@ mod departure;
 mod migrations;
 mod node_step;
 mod promotion;
+mod sync;
 
 use crate::limits;
 
@@ -36,6 +39,7 @@ pub use departure::{DepartureStep, DepartureWatch};
 pub use migrations::{CleanUp, FollowedMigrations, MigrationRole, SILENCE_MS_MAX};
 pub use node_step::{AwaitedFacts, NodeStep};
 pub use promotion::{PendingPromotion, PromotionFacts, PromotionPlan, SnapshotFates};
+pub use sync::{EnterStep, LeaveStep, SyncPlan};
 
 // Names of release 0.4.0.
 pub use {FollowedMigrations as FollowedMoves, MigrationRole as MoveRole, NodeStep as NodeTask};
@@ -50,6 +54,10 @@ pub enum PlantedBug {
     ResumeWithoutCancel,
     /// The new node commits a live migration before the old one holds its guest.
     CommitBeforeHold,
+    /// A guard releases its flushes before the cluster has recorded that its VM is degraded.
+    ReleaseBeforeRecord,
+    /// The cluster records that a VM is in sync before its guard holds flushes.
+    RecordBeforeHold,
 }
 
 /// Reason why the next step cannot be taken.

@@ -70,6 +70,10 @@ pub(crate) enum VmRefusal {
     LosslessNeedsHa,
     LosslessWithNvme,
     LosslessWithTpm,
+    LosslessOnOldHost {
+        node: NodeId,
+        reason: String,
+    },
 }
 
 impl VmRefusal {
@@ -166,6 +170,11 @@ impl VmRefusal {
                 "with --rpo 0, the state of the TPM could be older than the disks after a failover",
             )
             .then("remove the TPM, or choose an RPO such as 1s"),
+            Self::LosslessOnOldHost { node, reason } => Explanation::new(
+                ErrorCode::Conflict,
+                text!("{node} cannot keep an RPO of 0, because {reason}", node),
+            )
+            .then("migrate the VM to another host first, or choose an RPO such as 1s"),
             Self::SecureBootNeedsUefi => Explanation::invalid("Secure Boot needs UEFI")
                 .then("add --firmware uefi, or --secure-boot=off"),
             Self::TpmNeedsDisk => {

@@ -1,8 +1,8 @@
 //! A VM with an RPO of zero: the log orders the race between going on alone and failing over.
 
 use blixard_core::{
-    AvailabilityChange, Change, CopyAge, DiskBus, FeatureLevel, HolderId, Mebibytes, NodeId,
-    PlannedFailover, Rpo, StreamId, UnixMs,
+    AvailabilityChange, Change, CopyAge, DiskBus, FeatureLevel, HolderId, HostFeature, Hypervisor,
+    Mebibytes, MigrationChange, NodeId, PlannedFailover, Rpo, StreamId, UnixMs,
 };
 
 use crate::availability::HOLDER;
@@ -140,6 +140,85 @@ fn a_replica_without_the_recorded_stream_takes_over_only_if_a_loss_is_allowed() 
     let planned = world.failover_to(59_000, Some(STREAM));
     assert_eq!((planned.to, planned.is_in_sync), (Ok(SPARE), false));
     assert!(world.failover_to(61_000, Some(STREAM)).to.is_err());
+}
+
+#[test]
+fn the_record_chooses_the_replica_and_not_its_age() {
+    let mut world = World::in_sync();
+    let other = NodeId(3);
+    world
+        .edit(1, |vm| {
+            vm.replicas = 2;
+            vm.max_loss = "1m".parse().ok();
+        })
+        .unwrap();
+    let image = world.state.vms[&vm_id(1)].image();
+    let copy = Change::ReportCopy {
+        image,
+        node: other,
+        present: true,
+    };
+    world.apply(&by_node(other.0, copy)).unwrap();
+    world.settle();
+    let open = world.state.nodes.keys().copied().collect();
+    let choice = |world: &World| {
+        let copy_on = |_, node| {
+            let mut copy = CopyAge::new(UnixMs(9_000), 0);
+            if node == SPARE {
+                copy = CopyAge::new(UnixMs(1), 50_000);
+                copy.stream = Some(STREAM);
+            }
+            Some(copy)
+        };
+        let lost = [HOST].into();
+        world
+            .state
+            .plan_moves(&lost, &open, UnixMs(2), copy_on)
+            .remove(0)
+            .to
+    };
+
+    assert_eq!(choice(&world), Ok(SPARE));
+    world.decide(world.leaving()).unwrap();
+    assert_eq!(choice(&world), Ok(other));
+}
+
+#[test]
+fn a_host_whose_qemu_fails_the_probe_is_refused_and_avoided() {
+    let fail_probe = |world: &mut World, node: NodeId| {
+        let mut hypervisor = Hypervisor::default();
+        let host = hypervisor.abilities.get_or_insert_default();
+        host.add_lack(
+            HostFeature::WriteLog,
+            "its QEMU is 5.2",
+            "install another QEMU",
+        );
+        let report = Change::Move(MigrationChange::ReportHypervisor(node, hypervisor));
+        assert_eq!(report.level(), FeatureLevel::FIFTH);
+        world.apply(&by_node(node.0, report)).unwrap();
+    };
+
+    let mut world = World::degraded();
+    for node in [3, 4] {
+        world.has_hypervisor(node, Hypervisor::default());
+    }
+    fail_probe(&mut world, NodeId(3));
+    let left = [1, 3, 4].map(NodeId).into();
+    assert!(
+        world.state.plan_replicas(&left, &left)[0]
+            .1
+            .contains(&NodeId(4))
+    );
+
+    // The VM runs on, degraded, and takes other changes.
+    fail_probe(&mut world, HOST);
+    let reason = world.state.sync_attempt(vm_id(1), HOST, SPARE).unwrap_err();
+    assert!(reason.contains("QEMU"), "{reason}");
+    world.edit(1, |vm| vm.priority = 1).unwrap();
+
+    world.edit(1, |vm| vm.rpo = Rpo::default()).unwrap();
+    let refusal = world.edit(1, |vm| vm.rpo = Rpo::ZERO).unwrap_err();
+    assert!(refusal.to_string().contains("its QEMU is 5.2"), "{refusal}");
 }
 
 #[test]

@@ -3,13 +3,14 @@
 use std::io;
 
 use blixard_core::StreamId;
+use blixard_core::stream::WriteLogStatus;
 
 use super::GuestError;
 use crate::disk_move::DiskMove;
 use crate::launch::{Launch, Volume};
 use crate::point::{GuestActivity, Piece, StoredDisk, Tracking};
 use crate::pools::MoveProgress;
-use crate::write_log::{LogStatus, OpenStream};
+use crate::write_log::OpenStream;
 
 /// Creates, reads and replaces the disks of VMs, volumes and replicas.
 pub trait DiskControl {
@@ -85,8 +86,8 @@ pub trait DiskControl {
 
     /// Returns the state of the write log of a running guest. It does not wait for the hypervisor.
     #[doc(hidden)]
-    fn write_log_status(&self, _vm: &str) -> Result<LogStatus, GuestError> {
-        Ok(LogStatus::default())
+    fn write_log_status(&self, _vm: &str) -> Result<WriteLogStatus, GuestError> {
+        Ok(WriteLogStatus::default())
     }
 
     /// Ends a stream, and lets the flushes complete that wait for it. It does not wait for the hypervisor.

@@ -12,6 +12,7 @@ mod kill;
 mod known;
 mod launch;
 mod live;
+mod log_probe;
 mod machine;
 mod media;
 mod migrate;
@@ -37,6 +38,7 @@ use std::process::Child;
 use std::time::{Duration, Instant};
 
 use blixard_core::StreamId;
+use blixard_core::stream::WriteLogStatus;
 use parking_lot::Mutex;
 use rustix::process::{WaitId, WaitIdOptions};
 
@@ -59,7 +61,7 @@ use crate::point::{GuestActivity, StoredDisk, Tracking};
 use crate::pools::MoveProgress;
 use crate::root::Root;
 use crate::spec::{BaseDisk, PortForward};
-use crate::write_log::{LogStatus, OpenStream};
+use crate::write_log::OpenStream;
 use blixard_core::{Architecture, DeviceDefinition, DeviceName, PciAddress};
 use blixard_disks::tool::search_path;
 use features::Features;
@@ -635,7 +637,7 @@ impl DiskControl for QemuDriver {
         self.take_checkpoint_of(launch, tracking)
     }
 
-    fn write_log_status(&self, vm: &str) -> Result<LogStatus, GuestError> {
+    fn write_log_status(&self, vm: &str) -> Result<WriteLogStatus, GuestError> {
         self.status_of_write_log(vm)
     }
 

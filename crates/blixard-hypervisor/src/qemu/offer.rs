@@ -8,7 +8,7 @@ use blixard_core::{Architecture, HostAbilities, HostFeature, Hypervisor};
 
 use super::features::{Program, ask};
 use super::machine::is_type_for;
-use super::{AcceleratorChoice, QemuDriver, cpu, uefi};
+use super::{AcceleratorChoice, QemuDriver, cpu, log_probe, uefi};
 use crate::host::kvm;
 use crate::qmp::commands::{QomListTypes, QueryMachines};
 use crate::qmp::migration::{ExpandCpuModel, ModelName, QueryCpuDefinitions, QueryVersion};
@@ -35,6 +35,7 @@ const NOT_ON_ARM: [(HostFeature, &str); 3] = [
     (HostFeature::Nested, "ARM guests get none"),
 ];
 const QEMU_ADVICE: &str = "install QEMU, or correct the setting `qemu`";
+const NEXT_TEST_ADVICE: &str = "wait for the next test, in a minute";
 
 /// Describes a host on which no guest can start.
 fn without_guests(reason: &str, advice: &str) -> Hypervisor {
@@ -102,11 +103,7 @@ impl QemuDriver {
         // Most VMs need no TPM, so its test must not hold back the report.
         if let Err(error) = self.try_tpm(host) {
             let reason = format!("the test of swtpm has no result: {error}");
-            host.add_lack(
-                HostFeature::Tpm,
-                &reason,
-                "wait for the next test, in a minute",
-            );
+            host.add_lack(HostFeature::Tpm, &reason, NEXT_TEST_ADVICE);
         }
         if self.architecture.is_arm() {
             for (feature, reason) in NOT_ON_ARM {
@@ -214,7 +211,21 @@ impl QemuDriver {
 
         let cpuinfo = std::fs::read_to_string("/proc/cpuinfo")?;
         hypervisor.processor = cpu::processor(&cpuinfo);
-        hypervisor.abilities.get_or_insert_default().address_bits = cpu::address_bits(&cpuinfo);
+        let host = hypervisor.abilities.get_or_insert_default();
+        host.address_bits = cpu::address_bits(&cpuinfo);
+
+        match log_probe::find_lack(program) {
+            Ok(None) => {}
+            Ok(Some(reason)) => {
+                host.add_lack(HostFeature::WriteLog, &reason, "install another QEMU")
+            }
+            // Most VMs need no log, so its test must not hold back the report. The next call repeats the test.
+            Err(error) => {
+                let reason = format!("the test of its QEMU has no result: {error}");
+                host.add_lack(HostFeature::WriteLog, &reason, NEXT_TEST_ADVICE);
+                return Ok(hypervisor);
+            }
+        }
         *offered = Some((features, hypervisor.clone()));
         Ok(hypervisor)
     }

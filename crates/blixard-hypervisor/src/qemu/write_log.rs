@@ -6,13 +6,14 @@
 //! ```
 //!
 //! The node `raw` is needed. Without it, a write with FUA directly after a flush causes no flush in the log, and so would
-//! not wait for the replica.
+//! not wait for the replica. `log_probe.rs` checks that on each host.
 
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 
 use blixard_core::StreamId;
+use blixard_core::stream::WriteLogStatus;
 use serde_json::json;
 
 use super::QemuDriver;
@@ -25,7 +26,7 @@ use crate::qmp::Session;
 use crate::qmp::commands::{AddLogFilter, Getfd, NamedNode, QueryNamedBlockNodes, SetDrive};
 use crate::qmp::drives::QueryBlock;
 use crate::sessions::{MONITOR_TIMEOUT, monitor};
-use crate::write_log::{LogRequest, LogResponse, LogStatus, OpenStream, read_line, write_line};
+use crate::write_log::{LogRequest, LogResponse, OpenStream, read_line, write_line};
 
 /// Beginning of the name of the top node of a filter. The name of its disk's node follows.
 const LOGGED_PREFIX: &str = "logged-";
@@ -33,7 +34,10 @@ const LOGGED_PREFIX: &str = "logged-";
 const LOG_FD: &str = "write-log";
 
 /// Sends a request to the guard. Returns the status after it, and the connection.
-fn ask_guard(folder: &Folder, request: &LogRequest) -> Result<(LogStatus, UnixStream), GuestError> {
+fn ask_guard(
+    folder: &Folder,
+    request: &LogRequest,
+) -> Result<(WriteLogStatus, UnixStream), GuestError> {
     let socket = match folder.connect(WRITES_SOCKET) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             let plan = folder.plan().map_err(io::Error::other)?;
@@ -95,6 +99,16 @@ fn set_drive(monitor: &mut Session, device: String, node: &str) -> io::Result<()
     monitor.execute(&command).map(drop)
 }
 
+/// Returns the command that adds a filter above the node of a disk.
+pub(super) fn filter_above(node: &str, log: &serde_json::Value) -> AddLogFilter {
+    AddLogFilter {
+        driver: "raw",
+        node_name: logged_name(node),
+        discard: "unmap",
+        file: json!({ "driver": "blklogwrites", "discard": "unmap", "file": node, "log": log }),
+    }
+}
+
 /// Puts a filter between the node of a disk and its device. No job may use the node.
 fn insert_filter(
     monitor: &mut Session,
@@ -111,18 +125,8 @@ fn insert_filter(
     let disk = disk.to_owned();
     let (_, socket) = ask_guard(folder, &LogRequest::Serve { disk })?;
     monitor.execute_with_fd(&Getfd { fdname: LOG_FD }, socket.as_fd())?;
-    let filter = json!({
-        "driver": "blklogwrites",
-        "discard": "unmap",
-        "file": node,
-        "log": { "driver": "nbd", "server": { "type": "fd", "str": LOG_FD } },
-    });
-    let added = monitor.execute(&AddLogFilter {
-        driver: "raw",
-        node_name: logged.clone(),
-        discard: "unmap",
-        file: filter,
-    });
+    let log = json!({ "driver": "nbd", "server": { "type": "fd", "str": LOG_FD } });
+    let added = monitor.execute(&filter_above(node, &log));
 
     if let Err(error) = added.and_then(|_| set_drive(monitor, device, &logged)) {
         // QEMU keeps the filter if it has only answered late, and the next call finds that filter.
@@ -184,7 +188,7 @@ impl QemuDriver {
         })
     }
 
-    pub(super) fn status_of_write_log(&self, vm: &str) -> Result<LogStatus, GuestError> {
+    pub(super) fn status_of_write_log(&self, vm: &str) -> Result<WriteLogStatus, GuestError> {
         self.ask_guard_of(vm, &LogRequest::Status)
     }
 
@@ -198,10 +202,10 @@ impl QemuDriver {
     }
 
     /// Sends a request without the VM's lock. The holder of that lock may wait for QEMU, which waits for a held flush.
-    fn ask_guard_of(&self, vm: &str, request: &LogRequest) -> Result<LogStatus, GuestError> {
+    fn ask_guard_of(&self, vm: &str, request: &LogRequest) -> Result<WriteLogStatus, GuestError> {
         let folder = self.folder(vm).ok_or(GuestError::NotRunning)?;
         match ask_guard(&folder, request) {
-            Err(GuestError::NeedsRestart(_)) => Ok(LogStatus::default()),
+            Err(GuestError::NeedsRestart(_)) => Ok(WriteLogStatus::default()),
             asked => Ok(asked?.0),
         }
     }

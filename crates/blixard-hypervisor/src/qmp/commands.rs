@@ -37,6 +37,9 @@ commands! {
     BlockdevAdd "blockdev-add" { #[serde(flatten)] node: BlockNode } -> IgnoredAny;
     /// Adds the nodes that pass the writes of a disk to the guard.
     AddLogFilter "blockdev-add" { driver: &'static str, node_name: String, discard: &'static str, file: serde_json::Value } -> IgnoredAny;
+    /// Adds a node without content.
+    AddNullNode "blockdev-add" { driver: &'static str, node_name: &'static str } -> IgnoredAny;
+    QueryBlockstats "query-blockstats" { query_nodes: bool } -> Vec<NodeStatistics>;
     /// Gives the device of a running guest another node. It came with QEMU 6.2.
     SetDrive "qom-set" { path: String, property: &'static str, value: String } -> IgnoredAny;
     BlockdevReopen "blockdev-reopen" { options: Vec<BlockNode> } -> IgnoredAny;
@@ -166,6 +169,19 @@ pub(crate) struct BlockJob {
     pub(crate) offset: u64,
     pub(crate) len: u64,
     pub(crate) error: Option<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) struct NodeStatistics {
+    pub(crate) node_name: String,
+    pub(crate) stats: WriteStatistics,
+}
+
+#[derive(Deserialize)]
+pub(crate) struct WriteStatistics {
+    /// End of the write that has reached furthest.
+    pub(crate) wr_highest_offset: u64,
 }
 
 #[derive(Deserialize)]

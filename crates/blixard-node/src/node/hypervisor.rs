@@ -139,8 +139,8 @@ pub(super) async fn report(raft: Raft, config: Arc<NodeConfig>, probe: HostProbe
                 backoff::after(failures, RETRY_WAIT_MIN, CHECK_EVERY)
             }
         };
-        if level < FeatureLevel::FOURTH {
-            // Level 4 adds the abilities to the record, so the node reports again as soon as the level rises.
+        if level < FeatureLevel::FIFTH {
+            // Levels 4 and 5 add abilities to the record, so the node reports again as soon as the level rises.
             let _ = tokio::time::timeout(wait, until(&raft, |state| state.level != level)).await;
         } else {
             tokio::time::sleep(wait).await;
@@ -177,6 +177,7 @@ async fn report_once(
         Some(_) if is_witness => Hypervisor::default(),
         _ => try_host().await??,
     };
+    restrict_to_level(&mut own, level);
     // A lost ability makes the cluster move replicas to other nodes. The probed program may only have been killed, or
     // be in an upgrade, so the host is probed a second time.
     if known
@@ -185,9 +186,7 @@ async fn report_once(
     {
         tokio::time::sleep(SECOND_TRY_WAIT).await;
         own = try_host().await??;
-    }
-    if level < FeatureLevel::FOURTH {
-        own.abilities = None;
+        restrict_to_level(&mut own, level);
     }
     if known.as_ref() == Some(&own) {
         return Ok(());
@@ -202,6 +201,18 @@ async fn report_once(
     raft.propose(&command).await??;
     log_lacks(&own);
     Ok(())
+}
+
+/// Removes the parts of a record that the nodes of a feature level cannot read.
+fn restrict_to_level(hypervisor: &mut Hypervisor, level: FeatureLevel) {
+    if level < FeatureLevel::FOURTH {
+        hypervisor.abilities = None;
+    }
+    if level < FeatureLevel::FIFTH
+        && let Some(host) = &mut hypervisor.abilities
+    {
+        host.lacking.remove(&HostFeature::WriteLog);
+    }
 }
 
 fn has_lost_ability(before: &Hypervisor, now: &Hypervisor) -> bool {

@@ -12,7 +12,7 @@ use blixard_core::steps::{CopyRound, CopyStep, PointInfo, ReceiveMode, ReplicaSo
 use blixard_core::{DiskId, PointId, State, StorageReport, VmId};
 use blixard_repository::{Object, Progress, VmStore};
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
 use super::idle::{self, IdleReplicas};
 use super::receive::{self, Received};
@@ -184,12 +184,14 @@ impl ReplicaCopier {
         Ok(Some(point))
     }
 
-    /// Keeps the snapshots of a replica up to date until a time, for a caller that has the locks of its disks.
+    /// Keeps the snapshots of a replica up to date until a time, or until `ended` is notified. The caller has the locks
+    /// of its disks.
     pub(crate) async fn copy_snapshots_until(
         &self,
         group: DiskId,
         locks: &Arc<HeldLocks>,
         until: Instant,
+        ended: &Notify,
     ) {
         let mut copied = None;
         while Instant::now() < until {
@@ -204,7 +206,10 @@ impl ReplicaCopier {
                 }
                 copied = Some(source);
             }
-            tokio::time::sleep(POLL_EVERY).await;
+            tokio::select! {
+                () = tokio::time::sleep(POLL_EVERY) => {}
+                () = ended.notified() => return,
+            }
         }
     }
 

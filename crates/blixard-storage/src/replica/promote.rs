@@ -8,7 +8,7 @@ use blixard_agent::{login_authority, stamps};
 use blixard_api::TrashReason;
 use blixard_core::copies::{FoundStamps, StampFile};
 use blixard_core::steps::{PendingPromotion, PointInfo, PromotionFacts};
-use blixard_core::{DiskId, DiskOwner, ImageId, PointId, PointMark, State, StorageReport, VmId};
+use blixard_core::{DiskId, DiskOwner, ImageId, PointId, PointMark, StorageReport, VmId};
 use blixard_hypervisor::{Launch, Place, stamp_file};
 use tokio::runtime::Handle;
 
@@ -240,12 +240,8 @@ fn begin_branch(
     }
     let occasion = stamps::occasion(promotion.into());
     let stamp = context.raft.read(|state| {
-        let origin = match found.stamp() {
-            Some(stamp) if state.was_in_sync(disk, &point) => {
-                Some(State::stamp_of_replica_in_sync(stamp, occasion))
-            }
-            stamp => stamp.cloned(),
-        };
+        let stamp = found.stamp();
+        let origin = stamp.map(|stamp| state.origin_of_promotion(stamp, &point, occasion.branch));
         state.stamp_of_promotion(disk, origin.as_ref(), displaced.stamp(), occasion)
     });
     let Some(stamp) = stamp else { return Ok(()) };

@@ -5,13 +5,13 @@
 //! ```text
 //! mod.rs   the threads: one listens on `writes.sock`, one reads the log of each disk, and two serve the stream
 //! nbd.rs   reads the log of one disk
-//! log.rs   decides which request waits
 //! ```
+//!
+//! `stream/write_log.rs` of the core decides which request waits.
 //!
 //! No thread here waits for a disk, and none waits for anything while it has the lock. So the thread for the lease can
 //! take that lock.
 
-mod log;
 mod nbd;
 
 use std::io::{self, BufReader, Read, Write};
@@ -21,14 +21,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::StreamId;
+use blixard_core::stream::{Connection, IoResult, Log, ORDER_BYTES, Order, WRITE_BYTES_MAX};
 use nix::sys::socket::{setsockopt, sockopt};
 use parking_lot::{Condvar, Mutex};
 use rustix::net::SendFlags;
 
-use crate::write_log::{
-    LogRequest, LogResponse, ORDER_BYTES, Order, WRITE_BYTES_MAX, read_line, write_line,
-};
-use log::{Connection, Log, Verdict};
+use crate::write_log::{LogRequest, LogResponse, read_line, write_line};
 use nbd::LogReader;
 pub(crate) use nbd::changed_ranges;
 
@@ -58,8 +56,8 @@ struct Shared {
 }
 
 impl Unanswered {
-    fn answer(self, verdict: Verdict) {
-        let reply = nbd::reply(self.cookie, verdict);
+    fn answer(self, result: IoResult) {
+        let reply = nbd::reply(self.cookie, result);
         // The replies to all requests that may wait fit into the buffer of the socket.
         let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
         if rustix::net::send(&*self.socket, &reply, flags) != Ok(reply.len()) {
@@ -78,7 +76,7 @@ impl WriteLog {
     pub(super) fn listen(path: &str) -> io::Result<Self> {
         let listener = UnixListener::bind(path)?;
         let write_log = Self(Arc::new(Shared {
-            log: Mutex::new(Log::new()),
+            log: Mutex::new(Log::default()),
             has_changed: Condvar::new(),
         }));
         let server = write_log.clone();
@@ -171,7 +169,7 @@ impl WriteLog {
                 cookie: request.cookie,
             };
             let Some(change) = request.change else {
-                unanswered.answer(Verdict::Done);
+                unanswered.answer(IoResult::Done);
                 continue;
             };
             self.change(|log| {
@@ -233,14 +231,14 @@ impl WriteLog {
         loop {
             let mut bytes = [0; ORDER_BYTES];
             socket.read_exact(&mut bytes)?;
-            let order = Order::decode(bytes)?;
+            let order = Order::decode(bytes).map_err(io::Error::other)?;
             self.change(|log| log.obey(stream, order));
         }
     }
 }
 
 fn answer_due(log: &mut Log<Unanswered>) {
-    for (request, verdict) in log.take_answers() {
-        request.answer(verdict);
+    for (request, result) in log.take_answers() {
+        request.answer(result);
     }
 }

@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::ops::Range;
 
-use super::log::{DiskChange, Verdict};
+use blixard_core::stream::{DiskChange, IoResult};
+
 use crate::nbd::{
     OPTION_GO, OPTION_MAGIC, OPTION_REPLY_DONE, OPTION_REPLY_ERROR_FROM, OPTION_REPLY_MAGIC,
     REQUEST_MAGIC, SERVER_MAGIC, SIMPLE_REPLY_MAGIC, WRITE, WRITE_ZEROES,
@@ -120,10 +121,10 @@ fn option_reply(option: u32, kind: u32, content: &[u8]) -> Vec<u8> {
 }
 
 /// Encodes a reply. At "no space", QEMU pauses the guest and shows it no error.
-pub(super) fn reply(cookie: [u8; 8], verdict: Verdict) -> [u8; 16] {
+pub(super) fn reply(cookie: [u8; 8], result: IoResult) -> [u8; 16] {
     let mut reply = [0; 16];
     reply[..4].copy_from_slice(&SIMPLE_REPLY_MAGIC.to_be_bytes());
-    if verdict == Verdict::Refused {
+    if result == IoResult::Refused {
         reply[4..8].copy_from_slice(&NO_SPACE.to_be_bytes());
     }
     reply[8..].copy_from_slice(&cookie);

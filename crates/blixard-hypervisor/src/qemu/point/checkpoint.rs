@@ -7,7 +7,7 @@ use super::super::QemuDriver;
 use super::super::nodes::DiskNode;
 use super::{Source, bitmaps, firmware_in_file, lock, plugged_volumes};
 use crate::driver::GuestError;
-use crate::folder::Folder;
+use crate::folder::{DEPARTURE_FILE, Folder};
 use crate::launch::Launch;
 use crate::point::{FirmwareFile, Piece, Tracking};
 use crate::qmp::commands::{QueryNamedBlockNodes, Transaction};
@@ -79,6 +79,10 @@ impl QemuDriver {
         let vm_lock = self.root.vm_lock(&launch.vm);
         let _locked = lock(&vm_lock, Some(tracking))?;
         let folder = self.running(&launch.vm)?;
+        // A checkpoint would lengthen the pause of the switchover, after which QEMU has closed the disks.
+        if folder.path().join(DEPARTURE_FILE).exists() {
+            return Err(io::Error::other("the guest is migrating").into());
+        }
         let mut sources = Vec::new();
         for disk in logged_disks(&folder, launch)? {
             sources.push(Source {

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use blixard_core::steps::ReplicaSource;
 use blixard_runtime::{clock, tasks};
 use blixard_transport::{RecvStream, SendStream};
-use tokio::sync::{Mutex, mpsc, watch};
+use tokio::sync::{Mutex, Notify, mpsc, watch};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::messages::{Feedback, StreamHead, WINDOW_ENTRIES, read_entry};
@@ -28,6 +28,7 @@ struct Follower<'a> {
     source: &'a ReplicaSource,
     inputs: mpsc::Sender<Input>,
     feedback: Arc<Mutex<SendStream>>,
+    reminded: Arc<Notify>,
     /// True once the entries of the stream count.
     has_caught_up: AtomicBool,
 }
@@ -55,10 +56,15 @@ pub(crate) async fn follow(
     let (inputs, queued) = mpsc::channel(WINDOW_ENTRIES + 2);
     let (confirmed, positions) = watch::channel(0);
     let (points, checkpoints) = mpsc::channel(1);
+    let reminded = Arc::new(Notify::new());
+    let outputs = Outputs {
+        confirmed,
+        points,
+        reminded: reminded.clone(),
+    };
     let group = source.group.clone();
     let storing = context.clone();
     let stored = tasks::spawn(async move {
-        let outputs = Outputs { confirmed, points };
         let stored =
             storing.blocking(move |context| store(context, &group, &head, queued, outputs));
         stored.await
@@ -74,6 +80,7 @@ pub(crate) async fn follow(
         source,
         inputs,
         feedback,
+        reminded,
         has_caught_up: AtomicBool::new(false),
     };
     let ended = tokio::select! {
@@ -164,7 +171,7 @@ impl Follower<'_> {
             self.has_caught_up.store(true, Ordering::Relaxed);
 
             self.copier
-                .copy_snapshots_until(group.id, &locks, started + period)
+                .copy_snapshots_until(group.id, &locks, started + period, &self.reminded)
                 .await;
         }
     }

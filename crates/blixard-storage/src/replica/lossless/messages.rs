@@ -3,8 +3,8 @@
 
 use std::io;
 
+use blixard_core::stream::{Entry, HEADER_BYTES};
 use blixard_core::{PointMark, Stamp, StreamId};
-use blixard_hypervisor::write_log::{Entry, HEADER_BYTES};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt};
 
@@ -42,6 +42,9 @@ pub(super) struct Checkpoint {
 }
 
 impl Checkpoint {
+    /// Content of the marker which tells the replica to ask for a checkpoint now. No checkpoint is that short.
+    pub(super) const REMINDER: &[u8] = b"?";
+
     pub(super) fn encode(&self) -> io::Result<Vec<u8>> {
         let mut content = wire::counted(&serde_json::to_vec(&self.point)?);
         content.extend(&self.variables);
@@ -61,7 +64,7 @@ pub(super) async fn read_entry(
 ) -> io::Result<(Entry, Vec<u8>)> {
     let mut header = [0; HEADER_BYTES];
     reader.read_exact(&mut header).await?;
-    let entry = Entry::decode(header)?;
+    let entry = Entry::decode(header).map_err(io::Error::other)?;
     let mut content = vec![0; entry.content_bytes()];
     reader.read_exact(&mut content).await?;
     Ok((entry, content))

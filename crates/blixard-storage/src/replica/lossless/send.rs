@@ -9,12 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_agent::login_authority;
-use blixard_core::steps::PointInfo;
+use blixard_core::steps::{EnterStep, PointInfo, SyncPlan};
+use blixard_core::stream::{Entry, EntryKind, Order};
 use blixard_core::{
-    AvailabilityChange, Change, DiskId, PointLogin, PointMark, Stamp, State, StreamId, SyncAttempt,
-    VmId,
+    Change, DiskId, PointLogin, PointMark, Stamp, State, StreamId, SyncAttempt, VmId,
 };
-use blixard_hypervisor::write_log::{Entry, EntryKind, OpenStream, Order};
+use blixard_hypervisor::write_log::OpenStream;
 use blixard_hypervisor::{Launch, Tracking};
 use blixard_runtime::{clock, tasks};
 use blixard_transport::{RecvStream, SendStream};
@@ -157,7 +157,7 @@ async fn open(
 
     // The terms are read after this `LeaveSync` and before the stream begins. So if the guest is replaced at any later
     // time, the `LeaveSync` of its launch changes the terms, and apply refuses this attempt.
-    if status.stream.is_some() || !raft.read(|state| state.has_to_leave_sync(vm)) {
+    if raft.read(|state| state.leaves_before_stream(vm, status.stream)) {
         streams.leave(vm, status).await?;
     }
     raft.barrier().await.map_err(io::Error::other)?;
@@ -308,32 +308,41 @@ impl Sender {
         mut requests: mpsc::Receiver<HeldPoint>,
         orders: &Orders,
     ) -> io::Result<Infallible> {
-        let mut has_entered = false;
-        while let Some(held) = requests.recv().await {
-            let checkpoint = match self.take_checkpoint(held).await {
-                Ok(checkpoint) => checkpoint,
-                Err(error) if !has_entered => return Err(error),
-                // The stream itself is intact, and the replica asks again.
-                Err(error) => {
-                    tracing::debug!(vm = %self.vm, %error, "cannot take a checkpoint");
-                    Checkpoint {
-                        point: None,
-                        variables: Vec::new(),
-                    }
-                }
-            };
-            self.pass_marker(orders, Order::Mark, checkpoint.encode()?)
-                .await?;
+        let has_ended = || io::Error::other("the replica has ended the stream");
+        // Each point has all disks of its VM.
+        let disk = self.disks.first();
+        let disk = disk.ok_or_else(|| io::Error::other("its disks are being changed"))?;
+        let mut other_points = self.context.stamps.watch_points(*disk);
 
-            if !has_entered {
-                // The replica has counted its entries since the checkpoint. When it has confirmed the next marker, it has
-                // each write whose flush the guard has answered without waiting.
-                self.pass_marker(orders, Order::Hold, Vec::new()).await?;
-                self.enter().await?;
-                has_entered = true;
-            }
+        let first = requests.recv().await.ok_or_else(has_ended)?;
+        other_points.mark_unchanged();
+        let checkpoint = self.take_checkpoint(first).await?;
+        self.pass_marker(orders, Order::Mark, checkpoint.encode()?)
+            .await?;
+        self.enter(orders).await?;
+
+        loop {
+            let content = tokio::select! {
+                held = requests.recv() => {
+                    other_points.mark_unchanged();
+                    self.try_checkpoint(held.ok_or_else(has_ended)?).await.encode()?
+                }
+                // The replica has the writes after that point too. Without a later stamp, it would rank below that point.
+                _ = other_points.changed() => Checkpoint::REMINDER.to_vec(),
+            };
+            self.pass_marker(orders, Order::Mark, content).await?;
         }
-        Err(io::Error::other("the replica has ended the stream"))
+    }
+
+    /// Takes a checkpoint. After a failure the stream itself is intact, and the replica asks again.
+    async fn try_checkpoint(&self, held: HeldPoint) -> Checkpoint {
+        self.take_checkpoint(held).await.unwrap_or_else(|error| {
+            tracing::debug!(vm = %self.vm, %error, "cannot take a checkpoint");
+            Checkpoint {
+                point: None,
+                variables: Vec::new(),
+            }
+        })
     }
 
     /// Has the guard send a marker, and waits until the replica has confirmed it.
@@ -349,19 +358,20 @@ impl Sender {
         confirmed.map(drop).map_err(io::Error::other)
     }
 
-    async fn enter(&self) -> io::Result<()> {
+    async fn enter(&self, orders: &Orders) -> io::Result<()> {
         let holder = self.context.agent.lease_holder();
-        let change = Change::Availability(AvailabilityChange::EnterSync {
-            vm: self.vm,
-            attempt: self.terms.attempt,
-            holder: holder.ok_or_else(|| io::Error::other("its node has no lease"))?,
-            stream: self.stream,
-        });
-        self.context
-            .runner
-            .insist(change)
-            .await
-            .map_err(io::Error::other)?;
+        let holder = holder.ok_or_else(|| io::Error::other("its node has no lease"))?;
+
+        for step in SyncPlan::entering(self.vm, self.terms.attempt, holder, self.stream).steps() {
+            match step {
+                // When the replica has confirmed this marker, it has each write whose flush did not wait.
+                EnterStep::Hold => self.pass_marker(orders, Order::Hold, Vec::new()).await?,
+                EnterStep::Record(change) => {
+                    let proposed = self.context.runner.insist(Change::Availability(change));
+                    proposed.await.map_err(io::Error::other)?;
+                }
+            }
+        }
         self.turn.note_entered();
         Ok(())
     }
@@ -389,7 +399,7 @@ impl Sender {
         let disks = self.disks.clone();
         let taken = context.blocking(move |context| {
             let _turn = turn;
-            let mut pending = context.stamps.begin_point(&disks, &held)?;
+            let mut pending = context.stamps.begin_checkpoint(&disks, &held)?;
             let variables = context.driver.take_checkpoint(&launch, &tracking);
             let variables = variables.map_err(driver_error)?.unwrap_or_default();
             pending.fix()?;

@@ -8,10 +8,10 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use blixard_consensus::runner::HeldLocks;
 use blixard_core::stamp::Uptime;
 use blixard_core::steps::PointInfo;
+use blixard_core::stream::{Entry, EntryKind};
 use blixard_core::{DiskGroup, Stamp, UnixMs};
-use blixard_hypervisor::write_log::{Entry, EntryKind};
 use blixard_runtime::tasks;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 
 use super::messages::{Checkpoint, StreamHead};
 use crate::context::{Context, RESERVE_BYTES};
@@ -24,6 +24,8 @@ use crate::wire::StampedPoint;
 const SEGMENT_BYTES: u64 = 32 << 20;
 /// Most segments that wait to be applied. Further entries then wait, and so does the guest.
 const WAITING_SEGMENTS_MAX: u64 = 8;
+/// Nice value of the thread that applies segments. Beside the stream, it gets about a tenth of a processor.
+const APPLIER_NICE: i32 = 10;
 /// Most bytes between two confirmations. The VM's node sends further entries while these are flushed.
 const BATCH_BYTES_MAX: u64 = 2 << 20;
 
@@ -42,6 +44,8 @@ pub(super) struct Outputs {
     pub(super) confirmed: watch::Sender<u64>,
     /// The replica's durable point after each answer to a request for a checkpoint.
     pub(super) points: mpsc::Sender<StampedPoint>,
+    /// Notified when the VM's node wants the next request for a checkpoint now.
+    pub(super) reminded: Arc<Notify>,
 }
 
 /// The stream of one replica.
@@ -137,6 +141,9 @@ fn apply_all(
     segments: &Receiver<ClosedSegment>,
     done: &Sender<()>,
 ) -> io::Result<()> {
+    // No flush waits for this work while the backlog has room. The QEMU that writes the disks inherits the priority.
+    let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), APPLIER_NICE);
+
     let runtime = tasks::bulk();
     for (path, _locks) in segments {
         let files = &context.files;
@@ -184,6 +191,8 @@ impl Store<'_> {
                 if entry.kind != EntryKind::Marker {
                     self.check_range(entry)?;
                     self.segment.append(entry, &content)?;
+                } else if content == Checkpoint::REMINDER {
+                    self.outputs.reminded.notify_one();
                 } else if !content.is_empty() {
                     self.take_checkpoint(Checkpoint::decode(&content)?)?;
                 }

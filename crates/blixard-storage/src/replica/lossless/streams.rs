@@ -11,12 +11,10 @@ use std::time::{Duration, Instant};
 
 use blixard_api::{ReplicaView, SyncState, SyncView};
 use blixard_consensus::runner::Repeat;
-use blixard_core::limits::EVENT_REASON_BYTES_MAX;
-use blixard_core::stamp::DiskUse;
-use blixard_core::steps::NodeStep;
-use blixard_core::{AvailabilityChange, Change, DiskId, DiskStep, NodeId, Placement, State, VmId};
+use blixard_core::steps::{LeaveStep, NodeStep};
+use blixard_core::stream::WriteLogStatus;
+use blixard_core::{Change, DiskId, DiskStep, NodeId, Placement, State, StreamId, VmId};
 use blixard_hypervisor::GuestError;
-use blixard_hypervisor::write_log::LogStatus;
 use blixard_runtime::{backoff, tasks};
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -180,7 +178,7 @@ impl Streams {
             let mut found = Vec::new();
             for guest in context.driver.list().map_err(io::Error::other)? {
                 let has_log = match context.driver.write_log_status(&guest.vm) {
-                    Ok(status) => status != LogStatus::default(),
+                    Ok(status) => status != WriteLogStatus::default(),
                     Err(GuestError::NotRunning) => false,
                     // The step asks again.
                     Err(_) => true,
@@ -211,19 +209,12 @@ impl Streams {
         // Only a VM with replicas has this step, so the other VMs of the node cost no time here.
         for step in others {
             if let NodeStep::Disk(DiskStep::Watch(group)) = step
-                && self.wants_stream(state, group.owning_vm())
+                && state.wants_stream(group.owning_vm(), self.context.me)
             {
                 vms.insert(group.owning_vm());
             }
         }
         vms.into_iter().map(NodeStep::Lossless).collect()
-    }
-
-    fn wants_stream(&self, state: &State, vm: VmId) -> bool {
-        state.vms.get(&vm).is_some_and(|vm| {
-            let is_here = vm.placement.is_some_and(|at| at.node == self.context.me);
-            is_here && state.use_of(DiskId::of_vm(vm.id)) == DiskUse::Open && state.is_lossless(vm)
-        })
     }
 
     /// Waits for the right to run a stream to a replica. Returns `None` while another replica has a stream, and shortly
@@ -263,7 +254,7 @@ impl Streams {
     }
 
     /// Asks the guard of a VM for its log. Returns `None` if the VM has no guest.
-    pub(super) async fn status_of_log(&self, vm: VmId) -> io::Result<Option<LogStatus>> {
+    pub(super) async fn status_of_log(&self, vm: VmId) -> io::Result<Option<WriteLogStatus>> {
         let asked = self.context.blocking(move |context| {
             match context.driver.write_log_status(&vm.to_string()) {
                 Err(GuestError::NotRunning) => Ok(None),
@@ -281,25 +272,28 @@ impl Streams {
 
     /// Has the cluster record that a VM goes on without a replica, and then releases the stream that its guard has in
     /// `status`. The caller has the VM's turn.
-    pub(super) async fn leave(&self, vm: VmId, status: LogStatus) -> io::Result<()> {
-        let Some(at) = self.placement_here(vm) else {
-            return Err(io::Error::other("the VM has another host"));
-        };
+    pub(super) async fn leave(&self, vm: VmId, status: WriteLogStatus) -> io::Result<()> {
+        let Context { raft, me, .. } = &*self.context;
         let reason = self.with(vm, |vm| vm.reason.clone());
-        let mut reason = reason.unwrap_or_else(|| "its stream has ended".to_owned());
-        reason.truncate(reason.floor_char_boundary(EVENT_REASON_BYTES_MAX));
+        let reason = reason.as_deref().unwrap_or("its stream has ended");
+        let plan = raft.read(|state| state.plan_leaving(vm, *me, status.stream, reason));
+        let plan = plan.ok_or_else(|| io::Error::other("the VM has another host"))?;
 
-        // With an unknown outcome the guard keeps holding, because the record may still be there.
-        let change = Change::Availability(AvailabilityChange::LeaveSync { vm, at, reason });
-        match self.context.runner.propose(change).await {
-            Some(Ok(_)) => {}
-            Some(Err(rejection)) => return Err(io::Error::other(rejection)),
-            None => return Err(io::Error::other("no majority answers")),
+        for step in plan.steps() {
+            match step {
+                LeaveStep::Record(change) => {
+                    let proposed = self.context.runner.propose(Change::Availability(change));
+                    let outcome = proposed.await;
+                    let outcome = outcome.ok_or_else(|| io::Error::other("no majority answers"))?;
+                    outcome.map_err(io::Error::other)?;
+                }
+                LeaveStep::Release(stream) => self.release(vm, stream).await?,
+            }
         }
+        Ok(())
+    }
 
-        let Some(stream) = status.stream else {
-            return Ok(());
-        };
+    async fn release(&self, vm: VmId, stream: StreamId) -> io::Result<()> {
         let released = self.context.blocking(move |context| {
             match context.driver.release_stream(&vm.to_string(), stream) {
                 Err(GuestError::NotRunning) => Ok(()),
@@ -314,7 +308,10 @@ impl Streams {
         let Ok(turn) = self.with(vm, |vm| vm.turn.clone()).try_lock_owned() else {
             return Ok(Repeat::After(STREAMING_POLL));
         };
-        let is_wanted = self.context.raft.read(|state| self.wants_stream(state, vm));
+        let is_wanted = self
+            .context
+            .raft
+            .read(|state| state.wants_stream(vm, self.context.me));
 
         // The record outlasts a guest that has ended: its replica has all flushed writes, and may take over.
         let Some(status) = self.status_of_log(vm).await? else {
@@ -340,7 +337,7 @@ impl Streams {
         Ok(Repeat::After(self.invite(vm)))
     }
 
-    async fn stop_logging(&self, vm: VmId, status: LogStatus) -> io::Result<()> {
+    async fn stop_logging(&self, vm: VmId, status: WriteLogStatus) -> io::Result<()> {
         if !status.is_logging {
             return Ok(());
         }
@@ -446,7 +443,9 @@ impl Streams {
     /// Returns the time for which a VM with an RPO of zero has had no replica in sync. `None` for any other VM.
     pub(crate) fn degraded_for(&self, vm: VmId) -> Option<Duration> {
         let raft = &self.context.raft;
-        if raft.read(|state| !self.wants_stream(state, vm) || state.sync_of(vm).is_some()) {
+        if raft
+            .read(|state| !state.wants_stream(vm, self.context.me) || state.sync_of(vm).is_some())
+        {
             return None;
         }
         Some(self.with(vm, |vm| vm.degraded_since.elapsed()))

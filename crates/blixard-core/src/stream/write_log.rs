@@ -1,4 +1,4 @@
-//! Numbers the writes of all disks in one sequence, and decides when QEMU gets its answers. Pure.
+//! Numbers the writes of all disks in one sequence, and decides when QEMU gets its answers.
 //!
 //! ```text
 //!        open               Order::Hold               the node disconnects
@@ -12,9 +12,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use blixard_core::StreamId;
+use serde::{Deserialize, Serialize};
 
-use crate::write_log::{Entry, EntryKind, HEADER_BYTES, LogStatus, Order, WRITE_BYTES_MAX};
+use super::message::{Entry, EntryKind, HEADER_BYTES, Order, WRITE_BYTES_MAX};
+use crate::StreamId;
 
 /// Bytes that wait for the node before further writes wait too.
 const UNSENT_BYTES_MAX: usize = 32 << 20;
@@ -22,19 +23,42 @@ const UNSENT_BYTES_MAX: usize = 32 << 20;
 const ENTRY_OVERHEAD_BYTES: usize = 64;
 
 /// Number of one of QEMU's connections. Each has the log of one disk.
-pub(super) type Connection = u64;
+pub type Connection = u64;
+
+/// State of the write log of a guard.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WriteLogStatus {
+    /// True if QEMU passes the writes of a disk to the guard.
+    pub is_logging: bool,
+    /// The stream that is open, or that has ended and still holds flushes.
+    pub stream: Option<StreamId>,
+}
 
 /// Change of a disk that QEMU has made.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum DiskChange<'a> {
-    Write { offset: u64, content: &'a [u8] },
-    Zeros { offset: u64, length: u32 },
+pub enum DiskChange<'a> {
+    /// A write.
+    Write {
+        /// Its first byte.
+        offset: u64,
+        /// Its content.
+        content: &'a [u8],
+    },
+    /// A range that reads as zeros from now on.
+    Zeros {
+        /// Its first byte.
+        offset: u64,
+        /// Its length.
+        length: u32,
+    },
+    /// A flush.
     Flush,
 }
 
 /// Result of one of QEMU's requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub enum IoResult {
+    /// The request is complete.
     Done,
     /// QEMU has to pause the guest, and to repeat the request later.
     Refused,
@@ -61,7 +85,7 @@ struct Stream {
 }
 
 /// State of the logs of all disks. `R` identifies a request of QEMU.
-pub(super) struct Log<R> {
+pub struct Log<R> {
     disks: BTreeMap<Connection, String>,
     stream: Option<Stream>,
     waiting: Vec<(R, Wait)>,
@@ -114,8 +138,8 @@ impl Stream {
     }
 }
 
-impl<R> Log<R> {
-    pub(super) fn new() -> Self {
+impl<R> Default for Log<R> {
+    fn default() -> Self {
         Self {
             disks: BTreeMap::new(),
             stream: None,
@@ -123,24 +147,32 @@ impl<R> Log<R> {
             is_refusing: false,
         }
     }
+}
 
-    pub(super) fn status(&self) -> LogStatus {
-        LogStatus {
+impl<R> Log<R> {
+    /// Returns the status.
+    pub fn status(&self) -> WriteLogStatus {
+        WriteLogStatus {
             is_logging: !self.disks.is_empty(),
             stream: self.stream.as_ref().map(|stream| stream.id),
         }
     }
 
-    pub(super) fn add_disk(&mut self, connection: Connection, disk: String) {
+    /// Records that QEMU sends the log of a disk on a connection.
+    pub fn add_disk(&mut self, connection: Connection, disk: String) {
         self.disks.insert(connection, disk);
     }
 
-    pub(super) fn remove_disk(&mut self, connection: Connection) {
+    /// Records the end of such a connection.
+    pub fn remove_disk(&mut self, connection: Connection) {
         self.disks.remove(&connection);
     }
 
     /// Begins a stream of the writes to these disks.
-    pub(super) fn open(&mut self, id: StreamId, disks: &[String]) -> Result<(), String> {
+    ///
+    /// # Errors
+    /// When there is another stream, or a disk has no log.
+    pub fn open(&mut self, id: StreamId, disks: &[String]) -> Result<(), String> {
         if self.stream.is_some() {
             return Err("the guard still has another stream".to_owned());
         }
@@ -164,12 +196,12 @@ impl<R> Log<R> {
     }
 
     /// Ends a stream, also one that holds flushes.
-    pub(super) fn release(&mut self, id: StreamId) {
+    pub fn release(&mut self, id: StreamId) {
         self.stream.take_if(|stream| stream.id == id);
     }
 
     /// Records that the node receives no more entries of a stream.
-    pub(super) fn disconnect(&mut self, id: StreamId) {
+    pub fn disconnect(&mut self, id: StreamId) {
         let Some(stream) = self.connected(id) else {
             return;
         };
@@ -187,11 +219,13 @@ impl<R> Log<R> {
         Some(stream)
     }
 
-    pub(super) fn is_connected(&mut self, id: StreamId) -> bool {
+    /// Returns true while the node receives the entries of a stream.
+    pub fn is_connected(&mut self, id: StreamId) -> bool {
         self.connected(id).is_some()
     }
 
-    pub(super) fn obey(&mut self, id: StreamId, order: Order) {
+    /// Carries out an order of the node. An order for another stream has no effect.
+    pub fn obey(&mut self, id: StreamId, order: Order) {
         let Some(stream) = self.connected(id) else {
             return;
         };
@@ -206,7 +240,7 @@ impl<R> Log<R> {
     }
 
     /// Takes the oldest entry of a stream that the node has not got.
-    pub(super) fn take_unsent(&mut self, id: StreamId) -> Option<Vec<u8>> {
+    pub fn take_unsent(&mut self, id: StreamId) -> Option<Vec<u8>> {
         let stream = self.connected(id)?;
         let entry = stream.unsent.pop_front()?;
         stream.unsent_bytes -= entry.len() + ENTRY_OVERHEAD_BYTES;
@@ -214,7 +248,7 @@ impl<R> Log<R> {
     }
 
     /// Adds a change that QEMU has made. [`Self::take_answers`] returns its request once QEMU may go on.
-    pub(super) fn add(&mut self, connection: Connection, change: DiskChange<'_>, request: R) {
+    pub fn add(&mut self, connection: Connection, change: DiskChange<'_>, request: R) {
         let mut wait = Wait::Room;
         if let Some(stream) = &mut self.stream {
             let index = stream.disks.iter().position(|own| *own == connection);
@@ -234,28 +268,30 @@ impl<R> Log<R> {
         self.waiting.push((request, wait));
     }
 
-    pub(super) fn waiting_count(&self) -> usize {
+    /// Returns the number of requests without an answer.
+    pub fn waiting_count(&self) -> usize {
         self.waiting.len()
     }
 
-    pub(super) fn set_refusing(&mut self, is_refusing: bool) {
+    /// Begins or ends the refusal of all requests that would wait.
+    pub fn set_refusing(&mut self, is_refusing: bool) {
         self.is_refusing = is_refusing;
     }
 
     /// Returns true if QEMU may have paused the guest because of a refusal.
-    pub(super) fn may_have_refused(&self) -> bool {
+    pub fn may_have_refused(&self) -> bool {
         self.is_refusing && !self.disks.is_empty()
     }
 
     /// Returns the requests that need not wait any longer. Call this after each change of the log.
-    pub(super) fn take_answers(&mut self) -> Vec<(R, Verdict)> {
+    pub fn take_answers(&mut self) -> Vec<(R, IoResult)> {
         let mut answers = Vec::new();
         for (request, wait) in std::mem::take(&mut self.waiting) {
             let stream = self.stream.as_ref();
             if stream.is_none_or(|stream| stream.allows(&wait)) {
-                answers.push((request, Verdict::Done));
+                answers.push((request, IoResult::Done));
             } else if self.is_refusing {
-                answers.push((request, Verdict::Refused));
+                answers.push((request, IoResult::Refused));
             } else {
                 self.waiting.push((request, wait));
             }
@@ -267,7 +303,7 @@ impl<R> Log<R> {
 #[cfg(test)]
 #[allow(clippy::unwrap_used)]
 mod tests {
-    use super::Verdict::{Done, Refused};
+    use super::IoResult::{Done, Refused};
     use super::*;
 
     const ID: StreamId = StreamId([1; 8]);
@@ -278,7 +314,7 @@ mod tests {
 
     /// Returns a log with two disks, whose stream holds flushes and has been confirmed up to its position 1.
     fn holding() -> Log<&'static str> {
-        let mut log = Log::new();
+        let mut log = Log::default();
         log.add_disk(5, "volume".to_owned());
         log.add_disk(6, "own".to_owned());
         log.open(ID, &["own".to_owned(), "volume".to_owned()])
@@ -346,7 +382,7 @@ mod tests {
 
     #[test]
     fn writes_wait_for_a_node_that_takes_nothing_until_it_disconnects() {
-        let mut log = Log::new();
+        let mut log = Log::default();
         log.add_disk(1, "own".to_owned());
         log.open(ID, &["own".to_owned()]).unwrap();
         let content = vec![1; 1 << 20];
