@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_core::{
-    Actor, AgentStep, AgentStepKind, Ages, Change, Command, DiskId, ImageId, LocalImage, LocalView,
-    LocalVm, LocalVmState, UnixMs, VmId, reconcile,
+    Actor, AgentStep, AgentStepKind, Ages, AvailabilityChange, Change, Command, DiskId, ImageId,
+    LocalImage, LocalView, LocalVm, LocalVmState, UnixMs, VmId, reconcile,
 };
 use parking_lot::Mutex;
 
@@ -247,6 +247,27 @@ fn start_step(
     }));
 }
 
+/// Has the cluster record that a VM is not in sync. Returns true if a new guest may start.
+async fn leave_sync(world: &World, number: u64, vm: VmId) -> bool {
+    let Some((raft, _)) = world.raft_of(number) else {
+        return false;
+    };
+    if !raft.read(|state| state.has_to_leave_sync(vm)) || world.is_planted(Planted::LaunchInSync) {
+        return true;
+    }
+    let Some(at) = raft.read(|state| state.vms.get(&vm)?.placement) else {
+        return false;
+    };
+    let reason = "its guest starts".to_owned();
+    let command = Command {
+        request: None,
+        at: wall_clock(),
+        by: Actor::Node(id(number)),
+        change: Change::Availability(AvailabilityChange::LeaveSync { vm, at, reason }),
+    };
+    matches!(raft.propose(&command).await, Ok(Ok(_)))
+}
+
 fn start_guest(world: &World, number: u64, vm: VmId, guest: LocalVm, protection: Option<u64>) {
     let epoch = guest.epoch;
     world.with_host(number, |host| host.guests.vms.insert(vm, guest));
@@ -311,8 +332,12 @@ fn carry_out(
             let protection = world.raft_of(number).and_then(|(raft, _)| {
                 raft.read(|state| Some(state.availability.protections.get(&vm)?.number))
             });
-            let kind = AgentStepKind::Launch;
-            start_step(world, agent_state, vm, kind, takes, move |world| {
+            agent_state.lock().steps.insert(vm, AgentStepKind::Launch);
+            let world = world.clone();
+            let agent_state = agent_state.clone();
+            drop(runtime::spawn(async move {
+                let may_start = leave_sync(&world, number, vm).await;
+                runtime::sleep(takes).await;
                 let state = LocalVmState::Running {
                     stopping: false,
                     since: wall_clock(),
@@ -324,8 +349,11 @@ fn carry_out(
                     state,
                     for_ms: 0,
                 };
-                start_guest(world, number, vm, guest, protection);
-            });
+                if may_start {
+                    start_guest(&world, number, vm, guest, protection);
+                }
+                agent_state.lock().steps.remove(&vm);
+            }));
         }
         AgentStep::Stop { vm, .. } => stop(world, number, vm),
         AgentStep::Kill { vm } => {

@@ -9,7 +9,7 @@ use blixard_core::{
 };
 
 use super::executor;
-use crate::fleet::{Fleet, Guard, Guest, HostState, Oracle, true_ms};
+use crate::fleet::{Fleet, Guard, Guest, HostState, Oracle, Records, Writer, true_ms};
 use crate::planted::Planted;
 use crate::world::{World, exited};
 
@@ -45,7 +45,8 @@ pub(crate) fn launch(world: &World, host: u64, vm: VmId, epoch: u64, protection:
 /// Loses all that a host has only in memory.
 pub(crate) fn power_lost(world: &World, number: u64) {
     world.with_fleet(|fleet| {
-        let files = std::mem::take(&mut fleet.host(number).files);
+        let mut files = std::mem::take(&mut fleet.host(number).files);
+        files.records.values_mut().for_each(Records::lose_power);
         for guard in &mut fleet.guards {
             if guard.is_arriving && guard.guest.host == number {
                 guard.has_ended = true;
@@ -112,6 +113,7 @@ pub(crate) fn give(world: &World, number: u64, vm: VmId, request: GuardRequest) 
              guards,
              oracle,
              is_gentle,
+             ..
          }| {
             let host = hosts.entry(number).or_default();
             let Some(guard) = guards.iter_mut().find(|guard| guard.is_of(number, vm)) else {
@@ -147,6 +149,7 @@ pub(crate) async fn run(world: Arc<World>) {
                  guards,
                  oracle,
                  is_gentle,
+                 ..
              }| {
                 for guard in guards
                     .iter_mut()
@@ -161,10 +164,46 @@ pub(crate) async fn run(world: Arc<World>) {
                 }
             },
         );
+        world.with_fleet(|fleet| write_records(&world, fleet));
     }
 }
 
-fn judge(world: &World, result: Result<(), String>) {
+/// Lets the guests of the VMs with an RPO of zero take a step, and checks their replicas.
+fn write_records(world: &World, fleet: &mut Fleet) {
+    let now_ms = true_ms();
+    for guard in &mut fleet.guards {
+        let Guest {
+            vm, host, number, ..
+        } = guard.guest;
+        if !fleet.lossless.contains(&vm) || !guard.is_of(host, vm) {
+            continue;
+        }
+        guard.writer.take_answers();
+        let host = fleet.hosts.entry(host).or_default();
+        let is_leaving = host
+            .leaving
+            .get(&vm)
+            .is_some_and(|leaving| leaving.is_paused);
+        if !guard.executes || is_leaving || now_ms < host.suspended_until_ms {
+            continue;
+        }
+        let disk = host.files.records.entry(vm).or_default();
+        if guard.writer.step(number, disk, now_ms, &world.rng) {
+            judge(world, fleet.flushes.flush_ends(vm, disk.durable()));
+        }
+    }
+
+    let hosts = &fleet.hosts;
+    let durable = |host, vm| {
+        let records = hosts
+            .get(&host)
+            .and_then(|host| host.files.records.get(&vm));
+        records.map_or(&[][..], Records::durable)
+    };
+    judge(world, fleet.flushes.check_replicas(durable));
+}
+
+pub(crate) fn judge(world: &World, result: Result<(), String>) {
     if let Err(violation) = result {
         world.with_oracle(|oracle| oracle.violation(violation));
     }
@@ -185,6 +224,7 @@ impl Guard {
             of_original: None,
             held_for: None,
             is_arriving: false,
+            writer: Writer::new(),
         }
     }
 
@@ -278,8 +318,10 @@ impl Guard {
                 GuardStep::Resume => {
                     self.executes = true;
                     self.retry_ms = None;
+                    self.writer.log.set_refusing(false);
                 }
                 _ => {
+                    self.writer.log.set_refusing(true);
                     // A hypervisor that waits for a disk pauses late.
                     let delay_ms = world
                         .rng

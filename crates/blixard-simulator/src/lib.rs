@@ -8,8 +8,8 @@
 //! the state of the cluster. At the end all faults are lifted; the cluster must work again and all members must agree
 //! on one state.
 //!
-//! Every third seed runs the scenario of `failover/` instead, with protected VMs, their guards, replicas and
-//! migrations. With every second seed, a cluster of four hosts counts as large, and its members pass the log on.
+//! Every third seed runs the scenario of `failover/` instead, with protected VMs, their guards, replicas,
+//! streams and migrations. With every second seed, a cluster of four hosts counts as large, and its members pass the log on.
 //!
 //! It does not run iroh, the blob store, hypervisors, the admission of joining nodes, the control API or the agent's
 //! own loop: those depend on sockets, threads and files. `node.rs` and `agent.rs` hold small stand-ins for admission
@@ -109,9 +109,13 @@ async fn simulate(seed: u64, seconds: u64, planted: Option<Planted>) -> Report {
             running.process.end();
         }
     }
+    let syncs = world.with_fleet(|fleet| fleet.flushes.syncs);
     world.with_oracle(|oracle| Report {
         history: oracle.history(),
-        tally: oracle.tally,
+        tally: Tally {
+            syncs,
+            ..oracle.tally
+        },
         violations: std::mem::take(&mut oracle.violations),
     })
 }

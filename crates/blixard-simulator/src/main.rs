@@ -29,7 +29,8 @@ fn show(seed: u64, report: &Report) {
     let tally = report.tally;
     println!(
         "seed {seed}: history {:016x}, {} written, {} unknown, {} failed, {} read, {} entries, {} crashes, {} torn, \
-         {} cuts, {} pauses, {} joins, {} removals, {} launches, {} releases, {} failovers, {} moves",
+         {} cuts, {} pauses, {} joins, {} removals, {} launches, {} releases, {} failovers, {} moves, \
+         {} syncs",
         report.history,
         tally.acknowledged,
         tally.unknown,
@@ -45,7 +46,8 @@ fn show(seed: u64, report: &Report) {
         tally.launches,
         tally.releases,
         tally.failovers,
-        tally.moves
+        tally.moves,
+        tally.syncs
     );
     for violation in report.violations.iter().take(5) {
         println!("    violation: {violation}");

@@ -61,6 +61,8 @@ pub struct Tally {
     pub failovers: u64,
     /// Migrations that have ended on their new node.
     pub moves: u64,
+    /// Times that a VM with an RPO of zero has got in sync.
+    pub syncs: u64,
 }
 
 #[derive(Default)]

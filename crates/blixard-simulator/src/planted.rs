@@ -1,5 +1,6 @@
-//! Planted bugs, with which the simulator shows that it finds them. Those of replicas, migrations and the feed sit
-//! in the product's code. The others live in the simulator's wrappers around storage, network and requests.
+//! Planted bugs, with which the simulator shows that it finds them. Those of replicas, migrations, the feed and the
+//! order of a stream's steps sit in the product's code. The others live in the simulator's wrappers around storage, network and
+//! requests.
 
 use blixard_consensus::FeedBug;
 use blixard_core::steps::PlantedBug;
@@ -63,11 +64,23 @@ pub enum Planted {
     ResumeWithoutCancel,
     /// The new node commits a live migration before the old one holds its guest.
     CommitBeforeHold,
+    /// A guard releases its flushes before the cluster has recorded that its VM is degraded.
+    ReleaseBeforeRecord,
+    /// The cluster records that a VM is in sync before its guard holds flushes.
+    RecordBeforeHold,
+    /// A replica confirms entries of a stream that it has not flushed.
+    StreamConfirmedBeforeFlush,
+    /// A stream begins after the point from which its replica continues.
+    StreamAfterPoint,
+    /// A node starts a new guest while the VM still counts as in sync.
+    LaunchInSync,
+    /// A host may give up the replica after the VM has failed over to that replica.
+    LeaveFromOldEpoch,
 }
 
 impl Planted {
     /// All bugs.
-    pub const ALL: [Self; 28] = [
+    pub const ALL: [Self; 34] = [
         Self::NoFsync,
         Self::ForgottenVote,
         Self::StaleRead,
@@ -96,6 +109,12 @@ impl Planted {
         Self::ConfirmedBeforeFlush,
         Self::ResumeWithoutCancel,
         Self::CommitBeforeHold,
+        Self::ReleaseBeforeRecord,
+        Self::RecordBeforeHold,
+        Self::StreamConfirmedBeforeFlush,
+        Self::StreamAfterPoint,
+        Self::LaunchInSync,
+        Self::LeaveFromOldEpoch,
     ];
 
     /// Returns true for a bug that only the scenario with protected VMs can find. These are the variants from `NoTimer`
@@ -104,12 +123,19 @@ impl Planted {
         self >= Self::NoTimer
     }
 
+    /// Returns true for a bug that needs VMs with an RPO of zero. These are the last variants.
+    pub(crate) fn concerns_streams(self) -> bool {
+        self >= Self::ReleaseBeforeRecord
+    }
+
     /// Returns the form of a bug that sits in the product's steps.
     pub(crate) fn in_steps(self) -> Option<PlantedBug> {
         match self {
             Self::ConfirmedBeforeFlush => Some(PlantedBug::ConfirmedBeforeFlush),
             Self::ResumeWithoutCancel => Some(PlantedBug::ResumeWithoutCancel),
             Self::CommitBeforeHold => Some(PlantedBug::CommitBeforeHold),
+            Self::ReleaseBeforeRecord => Some(PlantedBug::ReleaseBeforeRecord),
+            Self::RecordBeforeHold => Some(PlantedBug::RecordBeforeHold),
             _ => None,
         }
     }
@@ -155,6 +181,12 @@ impl Planted {
             Self::ConfirmedBeforeFlush => "confirmed-before-flush",
             Self::ResumeWithoutCancel => "resume-without-cancel",
             Self::CommitBeforeHold => "commit-before-hold",
+            Self::ReleaseBeforeRecord => "release-before-record",
+            Self::RecordBeforeHold => "record-before-hold",
+            Self::StreamConfirmedBeforeFlush => "stream-confirmed-before-flush",
+            Self::StreamAfterPoint => "stream-after-point",
+            Self::LaunchInSync => "launch-in-sync",
+            Self::LeaveFromOldEpoch => "leave-from-old-epoch",
         }
     }
 }

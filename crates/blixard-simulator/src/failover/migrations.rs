@@ -79,6 +79,7 @@ type Origin = (usize, u64);
 enum Sending {
     Describe,
     Begin,
+    Pause,
     Complete,
 }
 
@@ -109,7 +110,16 @@ fn send(
             Sending::Describe => {}
             Sending::Begin => {
                 host.followed.note(vm);
-                host.leaving.insert(vm, Leaving { id, held_ms: None });
+                let leaving = Leaving {
+                    id,
+                    is_paused: false,
+                    held_ms: None,
+                };
+                host.leaving.insert(vm, leaving);
+            }
+            Sending::Pause => {
+                let leaving = host.leaving.get_mut(&vm).filter(|leaving| leaving.id == id);
+                leaving.ok_or("the stream has ended")?.is_paused = true;
             }
             Sending::Complete if true_ms() < host.guards_stopped_until_ms => {
                 return Err("the guard does not answer");
@@ -198,6 +208,9 @@ impl Worker {
         let plan = self
             .raft
             .read(|state| state.plan_clean_up(vm, self.me(), sending));
+        if plan.resumed_epoch.is_some() {
+            self.with_files(|host| host.leaving.remove(&vm));
+        }
         self.for_held_guards(vm, |guard| {
             if guard.is_arriving {
                 guard.has_ended = true;
@@ -320,7 +333,10 @@ impl Worker {
             ArrivalStep::ReceiveGuest => {
                 self.start_held_guest(vm, migration, ask(Sending::Begin).await?)
             }
-            ArrivalStep::AwaitPause => runtime::sleep(rng.millis(1, 300)).await,
+            ArrivalStep::AwaitPause => {
+                runtime::sleep(rng.millis(1, 300)).await;
+                ask(Sending::Pause).await?;
+            }
             ArrivalStep::CopyLastWrites(source) => {
                 let round = CopyRound::of_last_writes(self.me(), *source);
                 return self.take_copy_steps(round).await.map(copied);

@@ -7,22 +7,28 @@
 //! worker.rs     the product's runner, and the requests between nodes
 //! replicas.rs   the product's steps of replicas, on disks whose content is only a mark
 //! migrations.rs the product's steps of migrations, on guests whose memory is a count of steps
+//! streams.rs    the product's steps and guards for an RPO of zero, on the node of the VM
+//! follower.rs   the replica of such a VM
 //! faults.rs     random faults, and faults at the moment of a fence
 //! ```
 //!
-//! `guards.rs` of the crate runs the guests, and `fleet/oracle.rs` judges them.
+//! `guards.rs` of the crate runs the guests, and `fleet/oracle.rs` and `fleet/flushes.rs` judge them.
 
 mod faults;
+mod follower;
 mod holder;
 mod migrations;
 mod replicas;
+mod streams;
 mod worker;
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use blixard_consensus::lease;
-use blixard_core::{Change, DefineVm, Mebibytes, RestartPolicy, State, Vm, VmDefinition, VmId};
+use blixard_core::{
+    Change, DefineVm, Mebibytes, RestartPolicy, Rpo, State, Vm, VmDefinition, VmId,
+};
 
 use super::clients::{any_node, client_command, known_definition, write};
 use super::guards;
@@ -77,6 +83,9 @@ fn start_tasks(world: &Arc<World>, raft: &Raft, number: u64) {
 pub(crate) async fn run(world: &Arc<World>, time: Duration) {
     drop(executor::spawn(guards::run(world.clone())));
     for number in 1..=VMS {
+        if is_lossless(world, number) {
+            world.with_fleet(|fleet| fleet.lossless.insert(vm_id(number)));
+        }
         while known_definition(world, vm_id(number)).is_none() {
             let mut create = DefineVm::create(vm_id(number), definition(world, number));
             create.start = true;
@@ -126,7 +135,20 @@ fn definition(world: &World, number: u8) -> VmDefinition {
     definition.ha = number < VMS;
     definition.replicas = u8::from(world.rng.percent(40)) + 1;
     definition.priority = (number % 3).cast_signed();
+    if is_lossless(world, number) {
+        definition.rpo = Rpo::ZERO;
+    }
     definition
+}
+
+/// Returns true for a VM with an RPO of zero. Such VMs stay down while they are degraded, which would only delay the
+/// search for other planted bugs.
+fn is_lossless(world: &World, number: u8) -> bool {
+    match world.planted {
+        // The first VM loses its HA at times.
+        Some(bug) => bug.concerns_streams() && (2..VMS).contains(&number),
+        None => (2..=3).contains(&number),
+    }
 }
 
 /// Restarts VMs, and turns the protection of one on and off.
@@ -155,11 +177,15 @@ async fn change_vms(world: Arc<World>) {
     }
 }
 
-/// Returns true if a VM executes on its node, and has an enforced protection exactly if it has `ha`.
+/// Returns true if a VM executes on its node, and has an enforced protection exactly if it has `ha`. With an RPO of
+/// zero, it also has to be in sync.
 fn is_settled(world: &World, state: &State, vm: &Vm) -> bool {
     let executes = vm
         .placement
         .is_some_and(|at| guards::executes(world, vm.id, at));
+    if state.is_lossless(vm) && state.sync_of(vm.id).is_none() {
+        return false;
+    }
     let has_ha = state.definition(vm).ha;
     match state.availability.protections.get(&vm.id) {
         Some(protection) => executes && has_ha && protection.is_enforced,

@@ -1,5 +1,6 @@
-//! Carries out the product's steps of replicas. A simulated disk has no data: its content is only the mark of its
-//! point. The mark is the true (virtual) time at which the point was read, so later points have higher marks.
+//! Carries out the product's steps of replicas. The content of a simulated disk is the mark of its point, and with an
+//! RPO of zero its records. The mark is the true (virtual) time at which the point was read, so later points have higher
+//! marks.
 
 use std::io;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use blixard_core::{
 };
 
 use super::worker::Worker;
-use crate::fleet::{Copy, true_ms};
+use crate::fleet::{Copy, Records, true_ms};
 use crate::runtime::{self, wall_clock};
 use crate::world::{World, exited, within};
 
@@ -34,7 +35,9 @@ pub(super) async fn copy_age(
     let read = move |_| async move {
         let point = there.with_fleet(|fleet| fleet.host(node.0).files.point_of(vm))?;
         let age_ms = wall_clock().since_ms(point.asked_at.unwrap_or(point.at));
-        Some(CopyAge::new(point.at, age_ms))
+        let mut age = CopyAge::new(point.at, age_ms);
+        age.stream = point.stream;
+        Some(age)
     };
     within(ANSWER_TIMEOUT, world.ask(from, node.0, read))
         .await
@@ -64,7 +67,7 @@ fn read_point(
     source: NodeId,
     vm: VmId,
     asking: NodeId,
-) -> Result<PointInfo, &'static str> {
+) -> Result<(PointInfo, Records), &'static str> {
     let group = state.served_group(DiskId::of_vm(vm), source, asking);
     let group = group.ok_or("the node does not know of this replica")?;
     state
@@ -74,7 +77,8 @@ fn read_point(
 
     let mut point = PointInfo::new(PointMark(true_ms().to_be_bytes()), wall_clock());
     point.version = state.version_at_rest(&group);
-    Ok(point)
+    let records = world.with_fleet(|fleet| fleet.host(source.0).files.records.get(&vm).cloned());
+    Ok((point, records.unwrap_or_default()))
 }
 
 impl Worker {
@@ -110,8 +114,15 @@ impl Worker {
             return Ok(Repeat::After(POLL_EVERY));
         };
         let period = Duration::from_millis(source.period_ms());
-        self.copy_once(source).await?;
-        Ok(Repeat::After(period))
+        self.copy_once(source.clone()).await?;
+
+        let vm = disk.owning_vm();
+        if !self.raft.read(|state| state.wants_stream(vm, source.node)) {
+            return Ok(Repeat::After(period));
+        }
+        // The VM's node sends no invitations here, so the replica asks often.
+        self.follow(&source).await?;
+        Ok(Repeat::After(2 * POLL_EVERY))
     }
 
     pub(super) async fn copy_once(&self, source: ReplicaSource) -> io::Result<Option<PointInfo>> {
@@ -144,19 +155,20 @@ impl Worker {
                     let point = self.ask(source, move |world, state| {
                         read_point(world, state, source, vm, me)
                     });
-                    let point = PointInfo {
-                        asked_at,
-                        ..point.await?
-                    };
+                    let (point, records) = point.await?;
+                    let point = PointInfo { asked_at, ..point };
                     self.with_files(|host| _ = host.files.replicas.entry(vm).or_default());
                     round.received(Some(point)).map_err(io::Error::other)?;
-                    unflushed = Some((point, locks));
+                    unflushed = Some((point, records, locks));
                 }
                 CopyStep::Flush => {
-                    let (point, _locks) = unflushed.take().expect("a flush follows its point");
+                    let (point, mut records, _locks) =
+                        unflushed.take().expect("a flush follows its point");
                     runtime::sleep(self.world.rng.millis(1, 50)).await;
+                    records.flush();
                     self.with_files(|host| {
-                        host.files.replicas.entry(vm).or_default().point = Some(point)
+                        host.files.records.insert(vm, records);
+                        host.files.replicas.entry(vm).or_default().point = Some(point);
                     });
                 }
                 CopyStep::Confirm(point) => self.with_files(|host| {

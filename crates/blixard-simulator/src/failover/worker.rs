@@ -25,20 +25,17 @@ pub(super) struct Worker {
 
 /// Never returns.
 pub(super) async fn run(world: Arc<World>, raft: Raft, number: u64) {
-    let runner = Runner::new(raft.clone());
-    let worker = Worker {
-        world,
-        raft,
-        runner: runner.clone(),
-        number,
-    };
+    let worker = Worker::new(world, raft, number);
+    let runner = worker.runner.clone();
     worker.note_unfinished_migrations();
+    worker.end_earlier_streams();
 
     let lister = worker.clone();
     let list = move |state: &State| {
         let me = lister.me();
         let mut steps = state.steps_of(me);
         lister.with_files(|host| steps.extend(host.followed.tasks(state, me)));
+        steps.extend(lister.stream_steps(state));
         steps
     };
     let start = move |step, _| -> Attempt { Box::pin(worker.clone().attempt(step)) };
@@ -46,12 +43,22 @@ pub(super) async fn run(world: Arc<World>, raft: Raft, number: u64) {
 }
 
 impl Worker {
+    fn new(world: Arc<World>, raft: Raft, number: u64) -> Self {
+        Self {
+            world,
+            runner: Runner::new(raft.clone()),
+            raft,
+            number,
+        }
+    }
+
     async fn attempt(self, step: NodeStep) -> io::Result<Repeat> {
         match step {
             NodeStep::Disk(step) => self.attempt_disk_step(step).await,
             NodeStep::Moves(vm) => Ok(self.follow_migration(vm).await),
+            NodeStep::Lossless(vm) => self.leave_ended_stream(vm).await,
             // Simulated disks have no stamps. The model of lost copies covers those.
-            NodeStep::Stamp(_) | NodeStep::Lossless(_) => std::future::pending().await,
+            NodeStep::Stamp(_) => std::future::pending().await,
             other => panic!("no simulated client causes {other:?}"),
         }
     }
@@ -84,17 +91,22 @@ impl Worker {
         node: NodeId,
         question: impl FnOnce(&World, &State) -> Result<T, &'static str> + Send + 'static,
     ) -> io::Result<T> {
+        let answer = self.ask_worker(node, move |worker| async move {
+            worker.raft.read(|state| question(&worker.world, state))
+        });
+        answer.await?.map_err(io::Error::other)
+    }
+
+    /// Has the process of another node do some work. That work shares no locks with the steps of its runner.
+    pub(super) async fn ask_worker<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
+        &self,
+        node: NodeId,
+        work: impl FnOnce(Self) -> F + Send,
+    ) -> io::Result<T> {
         let world = self.world.clone();
-        let question = move |raft: Raft| async move { raft.read(|state| question(&world, state)) };
-        match within(
-            ANSWER_TIMEOUT,
-            self.world.ask(self.number, node.0, question),
-        )
-        .await
-        {
-            Ok(answer) => answer.map_err(io::Error::other),
-            Err(_) => Err(io::Error::other(format!("node {node} does not answer"))),
-        }
+        let work = move |raft| work(Self::new(world, raft, node.0));
+        let answer = within(ANSWER_TIMEOUT, self.world.ask(self.number, node.0, work)).await;
+        answer.map_err(|_| io::Error::other(format!("node {node} does not answer")))
     }
 
     pub(super) async fn answers(&self, node: NodeId) -> bool {

@@ -1,15 +1,21 @@
 //! State of the guards, permits and replicas of all hosts.
 
+mod flushes;
 mod oracle;
+mod records;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use blixard_core::steps::{FollowedMigrations, PointInfo};
-use blixard_core::{Enforcer, OperationId, Permit, Point, PointId, PointMark, State, VmId};
+use blixard_core::{
+    Enforcer, OperationId, Permit, Point, PointId, PointMark, State, StreamId, VmId,
+};
 
 use super::executor::virtual_ns;
+pub(crate) use flushes::FlushOracle;
 pub(crate) use oracle::{Guest, Oracle};
+pub(crate) use records::{DISK, Records, Writer};
 
 /// Everything of the scenario with protected VMs that outlives the process of a node.
 #[derive(Default)]
@@ -17,6 +23,9 @@ pub(crate) struct Fleet {
     pub(crate) hosts: BTreeMap<u64, HostState>,
     pub(crate) guards: Vec<Guard>,
     pub(crate) oracle: Oracle,
+    /// The VMs with an RPO of zero. Only their guests write records.
+    pub(crate) lossless: BTreeSet<VmId>,
+    pub(crate) flushes: FlushOracle,
     /// True in a run whose faults must pause no guest.
     pub(crate) is_gentle: bool,
 }
@@ -37,12 +46,28 @@ pub(crate) struct HostState {
     /// Migrations that the node's process follows.
     pub(crate) followed: FollowedMigrations,
     pub(crate) leaving: BTreeMap<VmId, Leaving>,
+    /// Streams that the node's process sends.
+    pub(crate) sending: BTreeMap<VmId, Sending>,
     pub(crate) files: Files,
+}
+
+/// Stream that a node is sending. The task that opens it has the entry before the stream has an id.
+#[derive(Default)]
+pub(crate) struct Sending {
+    pub(crate) stream: Option<StreamId>,
+    /// Positions of the last entry that was sent, of the last confirmation, and of each marker.
+    pub(crate) sent: u64,
+    pub(crate) confirmed: u64,
+    pub(crate) markers: Vec<u64>,
+    /// Time of the host's clock at which the replica has last asked for entries.
+    pub(crate) heard_ms: u64,
 }
 
 /// Guest that a node is sending.
 pub(crate) struct Leaving {
     pub(crate) id: OperationId,
+    /// True once the hypervisor has stopped the guest's writes for the switchover.
+    pub(crate) is_paused: bool,
     /// Time of the host's clock since which the guest is held paused for the new node.
     pub(crate) held_ms: Option<u64>,
 }
@@ -51,6 +76,8 @@ pub(crate) struct Leaving {
 #[derive(Default)]
 pub(crate) struct Files {
     pub(crate) replicas: BTreeMap<VmId, Copy>,
+    /// Content of the disk or replica of each VM with an RPO of zero.
+    pub(crate) records: BTreeMap<VmId, Records>,
     /// Points of the disks that promotions have made.
     pub(crate) promoted: BTreeMap<PointId, PointInfo>,
     /// Snapshots of the writes that failovers have left.
@@ -71,6 +98,7 @@ impl Fleet {
     /// Records a state that a node has applied.
     pub(crate) fn applied(&mut self, index: u64, state: &State) {
         self.oracle.applied(index, state);
+        self.flushes.applied(index, state);
     }
 }
 
@@ -94,6 +122,7 @@ pub(crate) struct Guard {
     pub(crate) held_for: Option<PointId>,
     /// True while the guest waits in the folder of a replica.
     pub(crate) is_arriving: bool,
+    pub(crate) writer: Writer,
 }
 
 /// A replica.
