@@ -13,6 +13,7 @@
 //! files.rs       the folders of disks and replicas, and the trash
 //! stamps.rs      the stamps of own disks, and their reports
 //! replicas.rs    the updates of replicas
+//! streams.rs     the streams of VMs with an RPO of zero
 //! disk_steps.rs  the work of nodes on volumes, promotions, moves and old disks
 //! jobs.rs        snapshots, backups with their retention, and restores
 //! snapshots.rs   schedules and readers of snapshots
@@ -46,6 +47,7 @@ mod sequences;
 mod snapshots;
 mod stamps;
 mod steps;
+mod streams;
 
 use std::collections::BTreeMap;
 
@@ -251,6 +253,11 @@ fn no_sequence_with_failing_pools_loses_a_copy() {
 #[test]
 fn no_sequence_with_old_pools_and_wrong_clocks_loses_a_copy() {
     check_sequences(Step::sequence_with_old_copies);
+}
+
+#[test]
+fn no_sequence_with_an_rpo_of_zero_loses_a_copy() {
+    check_sequences(Step::sequence_with_stream);
 }
 
 #[test]

@@ -51,7 +51,7 @@ impl World {
                 }
                 let mut point = None;
                 if disks.is_some() {
-                    point = self.update_replica(to, own);
+                    point = self.take_round(to, own);
                     if point.is_none() || !self.copy_snapshots(to, own) {
                         return;
                     }
@@ -92,7 +92,7 @@ impl World {
                     self.report(node, StorageReport::VolumeReleased(volume, vm));
                 }
             }
-            DiskStep::Replicate(group) => _ = self.update_replica(node, group),
+            DiskStep::Replicate(group) => self.update_replica(node, group),
             DiskStep::Watch(group) => self.watch(node, group),
             DiskStep::Promote(group) => self.promote(node, group),
             DiskStep::Delete(disk) => self.delete(node, disk),
@@ -178,10 +178,14 @@ impl World {
                 self.oracle.expect_replacement(earlier.content);
             }
             let own = file.stamps.stamp();
+            let own = own.map(|own| {
+                self.state
+                    .origin_of_promotion(own, &plan.point, occasion.branch)
+            });
             if self.state.is_as_chosen(disk, &file.stamps)
-                && let Some(stamp) = self
-                    .state
-                    .stamp_of_promotion(disk, own, displaced, occasion)
+                && let Some(stamp) =
+                    self.state
+                        .stamp_of_promotion(disk, own.as_ref(), displaced, occasion)
             {
                 file.write_stamp(StampFile::of_replica(stamp, Some(plan.point)));
             }

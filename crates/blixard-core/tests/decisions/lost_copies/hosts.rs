@@ -14,8 +14,9 @@ use super::clocks::Clock;
 use super::files::{File, Trashed};
 use super::pools::PoolImage;
 use super::stamps::OldDisk;
+use super::streams::Stream;
 
-const HOLDER: HolderId = HolderId([1; 16]);
+pub(super) const HOLDER: HolderId = HolderId([1; 16]);
 /// Rounds after which the cluster has finished any work.
 const ROUNDS_MAX: usize = 40;
 
@@ -35,6 +36,7 @@ pub(super) struct Host {
     halted: BTreeMap<VmId, Halted>,
     /// Volumes that each running guest has open.
     pub(super) plugged: BTreeMap<VmId, BTreeSet<DiskId>>,
+    pub(super) streams: BTreeMap<VmId, Stream>,
     pub(super) memories: BTreeSet<VmId>,
     /// Own disks of VMs, and volumes.
     pub(super) disks: BTreeMap<DiskId, File>,
@@ -79,6 +81,7 @@ impl Host {
         }
         self.halted.remove(&vm);
         self.plugged.remove(&vm);
+        self.streams.remove(&vm);
     }
 
     /// Ends a guest that cannot shut down. The hypervisor loses its records of changes.
@@ -381,6 +384,11 @@ impl World {
     }
 
     fn launch(&mut self, node: NodeId, vm: VmId, (epoch, run, restarts): (u64, u64, u32)) {
+        if self.state.has_to_leave_sync(vm) && !self.leave_sync(node, vm) {
+            // The agent repeats the launch until its node has a lease again, which is no progress.
+            self.changes -= 1;
+            return;
+        }
         let disk = DiskId::of_vm(vm);
         let now = self.time_on(node);
         let has_disk = self.hosts[&node].disks.contains_key(&disk);
@@ -463,9 +471,10 @@ impl World {
             let protection = self.state.availability.protections.get(&vm);
             let is_paused = protection.is_some_and(|protection| protection.is_enforced)
                 && self.state.is_fenced(node);
-            if !is_running(&found) || !is_placed || is_paused {
+            if !is_running(&found) || !is_placed || is_paused || !self.may_flush(node, vm) {
                 continue;
             }
+            self.take_due_checkpoint(node, vm);
             let attached = self.state.ready_volumes(vm);
             let attached = attached.filter(|(_, volume)| !self.state.is_detaching(volume));
             let mut attached: Vec<DiskId> = attached.map(|(id, _)| id).collect();
@@ -485,6 +494,7 @@ impl World {
             for disk in plugged.into_iter().chain([DiskId::of_vm(vm)]) {
                 self.write(node, disk);
             }
+            self.pass_writes_on(node, vm);
         }
     }
 

@@ -95,6 +95,11 @@ impl Oracle {
         self.lineage(content).find(|own| *own <= earlier) == Some(earlier)
     }
 
+    /// Returns true if writes have led from the first content to the second, and from that to the third.
+    pub(super) fn lies_between(&self, first: Content, content: Content, last: Content) -> bool {
+        self.descends_from(content, first) && self.descends_from(last, content)
+    }
+
     pub(super) fn expect_replacement(&mut self, content: Content) {
         self.replaced.extend(Vec::from_iter(self.lineage(content)));
     }
@@ -324,7 +329,7 @@ impl World {
                 .last()
                 .unwrap()
                 .saturating_sub(*first_lost.max(restored_ms));
-            if lost_ms > limit_ms {
+            if lost_ms > limit_ms || limit_ms == 0 {
                 let detail = format!("disk {disk} loses {lost_ms} ms on node {to}");
                 self.oracle.report("a failover beyond --max-loss", detail);
             }
@@ -560,6 +565,7 @@ impl World {
                 findings.extend(self.false_claim(&group, node));
             }
         }
+        findings.extend(self.state.vms.keys().filter_map(|vm| self.false_sync(*vm)));
         for (vm, gap) in self.state.protection_gaps(|_| true) {
             let is_wanted = self.state.vms[&vm].desired.power == Power::On;
             if gap.is_none() && is_wanted && self.runs(vm) && !self.would_fail_over(vm) {

@@ -101,9 +101,10 @@ impl World {
 
         let mut by_point: Vec<(PointInfo, CopyContent)> = Vec::new();
         for disk in disks.iter().copied() {
-            let Some(copy) = self.readable_replica(node, disk) else {
+            let Some(mut copy) = self.readable_replica(node, disk) else {
                 continue;
             };
+            copy.stamp = self.state.stamp_for_recovery(node, &copy);
             match by_point.iter_mut().find(|(point, _)| *point == copy.point) {
                 Some((_, content)) => _ = content.disks.insert(disk, copy.stamp),
                 None => {

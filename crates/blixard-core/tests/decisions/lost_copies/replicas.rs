@@ -46,13 +46,20 @@ impl World {
         if !self.is_up(node) {
             return ReplicaAnswer::Silent;
         }
-        let Some(PointInfo { at, version, .. }) = self.point_on(node, group) else {
+        let Some(PointInfo {
+            at,
+            version,
+            stream,
+            ..
+        }) = self.point_on(node, group)
+        else {
             return ReplicaAnswer::Incomplete;
         };
         let own = self.hosts[&node].replicas.get(&group.id);
         let snapshots = own.iter().flat_map(|file| file.snapshots.keys().copied());
         let mut point = ReplicaPoint::new(at, version, Some(snapshots.collect()));
         point.stamps = self.replica_stamps(node, group);
+        point.stream = stream;
         ReplicaAnswer::Complete(point)
     }
 
@@ -64,8 +71,17 @@ impl World {
         }
     }
 
+    /// Takes one round of a replica, unless it follows a stream.
+    pub(super) fn update_replica(&mut self, node: NodeId, id: DiskId) {
+        if self.follows_stream(node, id) {
+            self.copy_snapshots(node, id);
+        } else if self.take_round(node, id).is_some() {
+            self.begin_stream(node, id);
+        }
+    }
+
     /// Takes one round of a replica. Returns its point if the round has come to its end.
-    pub(super) fn update_replica(&mut self, node: NodeId, id: DiskId) -> Option<PointInfo> {
+    pub(super) fn take_round(&mut self, node: NodeId, id: DiskId) -> Option<PointInfo> {
         let source = self.state.replica_source(id, node)?;
         let group = &source.group;
         let host = &self.hosts[&node];
@@ -198,7 +214,13 @@ impl World {
         if mode == ReceiveMode::Comparison || !is_trusted {
             return Some(original.content);
         }
-        if *original.marks.get(&copy.point.mark)? == self.hosts[&node].replicas[&disk].content {
+        // A stream has given its replica some of the changes already.
+        let marked = *original.marks.get(&copy.point.mark)?;
+        let content = self.hosts[&node].replicas[&disk].content;
+        if self.oracle.lies_between(marked, content, original.content)
+            && copy.point.stream.is_some()
+            || content == marked
+        {
             return Some(original.content);
         }
 

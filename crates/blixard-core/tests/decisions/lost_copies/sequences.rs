@@ -181,6 +181,46 @@ impl Step {
         steps
     }
 
+    /// Returns a random sequence in which a VM with an RPO of zero loses hosts, and has other copies than its stream.
+    pub(super) fn sequence_with_stream(rng: &mut Rng, length: usize) -> Vec<Self> {
+        let mut steps = vec![Self::Create(1), Self::DefineVolume(0)];
+        if rng.one_in(2) {
+            steps.push(Self::Attach(1));
+        }
+        if rng.one_in(3) {
+            steps.extend([1, 2, 3].map(Self::AddPool));
+            steps.push(Self::SetPool(1, true));
+        }
+        steps.extend([
+            Self::SetHa(1, true),
+            Self::SetReplicas(1, 1 + u8::from(rng.one_in(2))),
+            Self::SetLossless(1, true),
+            Self::Settle,
+        ]);
+
+        for _ in 0..length / 2 {
+            let host = 1 + rng.below_three();
+            steps.push(match rng.up_to(24) {
+                0..=2 => Self::HostOfDies(1),
+                3 => Self::Dies(host),
+                4..=6 => Self::Returns(host),
+                7 => Self::ForceRemove(host),
+                8 => Self::Recover(1, Self::any_choice(rng)),
+                9 => Self::FailOver(1),
+                10 => Self::BackUp(1),
+                11 => Self::SetLossless(1, !rng.one_in(3)),
+                12 | 13 => Self::HostOfWorks(1),
+                _ => Self::of_kind(rng.up_to(KINDS), 1, rng),
+            });
+            match rng.up_to(4) {
+                0 | 1 => steps.push(Self::Settle),
+                2 => steps.push(Self::Work(host)),
+                _ => {}
+            }
+        }
+        steps
+    }
+
     /// Returns steps that often follow this one.
     fn sequel(self, host: u8) -> Vec<Self> {
         match self {

@@ -116,6 +116,7 @@ impl World {
                 self.own_file(node, point.disk())
                     .write_stamp(StampFile { stamp, ..file });
             }
+            self.note_point(node, point.disk());
             stamps.push(point);
         }
         Ok(stamps)

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use blixard_core::{
     BackupPolicy, Change, DefineVm, DiskGroup, DiskId, DiskOwner, Failover, FeatureLevel, Image,
     Job, JobKind, Migration, MigrationChange, MigrationStep, NodeId, OperationChange, Original,
-    PointId, Promotion, ReplicaAnswer, RestartPolicy, Restoration, RestoreSource, SecretHash,
+    PointId, Promotion, ReplicaAnswer, RestartPolicy, Restoration, RestoreSource, Rpo, SecretHash,
     Takeover, TokenId, TrashChange, VmDefinition, VmId, VmSpec,
 };
 use serde_json::json;
@@ -39,6 +39,8 @@ pub(super) enum Step {
     CancelTooLate,
     SetHa(u8, bool),
     SetReplicas(u8, u8),
+    /// Gives a VM an RPO of zero, or the default.
+    SetLossless(u8, bool),
     SetRestart(u8, RestartPolicy),
     /// Defines the policy for the VMs with the label, by its HA and its replicas.
     SetPolicy(bool, u8),
@@ -170,6 +172,9 @@ impl World {
             Step::CancelTooLate => self.cancels_too_late = true,
             Step::SetHa(vm, is_on) => self.edit(vm, |definition| definition.ha = is_on),
             Step::SetReplicas(vm, count) => self.edit(vm, |definition| definition.replicas = count),
+            Step::SetLossless(vm, is_on) => self.edit(vm, |definition| {
+                definition.rpo = if is_on { Rpo::ZERO } else { Rpo::default() };
+            }),
             Step::SetRestart(vm, policy) => self.edit(vm, |definition| definition.restart = policy),
             Step::SetPolicy(ha, replicas) => {
                 let labels = json!({ "env": "prod" });
