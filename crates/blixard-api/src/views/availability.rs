@@ -42,6 +42,9 @@ pub struct WhatIfVm {
     pub loss_ms: Option<u64>,
     /// Upper bound of these writes, if its node knows one.
     pub loss_bytes: Option<u64>,
+    /// True if it would keep every write that its guest has flushed, because it has an RPO of zero and is in sync.
+    #[serde(default)]
+    pub is_in_sync: bool,
     /// Reason why it would stay down.
     pub reason: Option<String>,
 }
@@ -78,6 +81,7 @@ impl WhatIfVm {
             to,
             loss_ms: None,
             loss_bytes: None,
+            is_in_sync: false,
             reason,
         }
     }

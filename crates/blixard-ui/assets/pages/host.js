@@ -280,15 +280,21 @@ export function hostButtons({ id: node, role }) {
   ];
 }
 
+/** @type {(loss_ms: number | null | undefined, is_in_sync: boolean | undefined) => string} */
+function lossText(loss_ms, is_in_sync) {
+  if (is_in_sync) return ", with every flushed write";
+  return loss_ms == null ? "" : `, without its last ${duration(loss_ms)}`;
+}
+
 /** Describes what the loss of a host would do. @param {Api["WhatIfView"]} view */
 function whatIf({ has_majority, vms }) {
-  const item = (/** @type {Api["WhatIfVm"]} */ { name, to, reason, loss_ms }) =>
+  const item = (/** @type {Api["WhatIfVm"]} */ { name, to, reason, loss_ms, is_in_sync }) =>
     h(
       "li",
       vmLink(name),
       to == null
         ? [" stays down", reason && hint(told(reason))]
-        : [" restarts on ", nodeLink(to), loss_ms != null && `, without its last ${duration(loss_ms)}`],
+        : [" restarts on ", nodeLink(to), lossText(loss_ms, is_in_sync)],
     );
   return [
     h(

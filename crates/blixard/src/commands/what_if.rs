@@ -82,6 +82,7 @@ fn text(view: &WhatIfView) -> String {
 fn loss(vm: &WhatIfVm) -> String {
     match (vm.loss_ms, vm.loss_bytes) {
         (None, _) => String::new(),
+        _ if vm.is_in_sync => "no flushed write".to_owned(),
         (Some(0), _) => "nothing".to_owned(),
         (Some(ms), None) => output::span(ms),
         (Some(ms), Some(bytes)) => format!("{}, {}", output::span(ms), output::bytes(bytes)),

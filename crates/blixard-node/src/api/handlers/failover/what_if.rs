@@ -96,6 +96,7 @@ pub(crate) async fn show(
             };
             if let Some(to) = row.to {
                 row.loss_ms = Some(failover.copy.map_or(0, |copy| copy.age_ms));
+                row.is_in_sync = failover.is_in_sync;
                 row.loss_bytes =
                     replica_on(&copies, vm.id, to).and_then(|replica| replica.bytes_at_risk);
             }
