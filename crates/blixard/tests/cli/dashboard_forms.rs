@@ -163,6 +163,17 @@ fn presets_and_pickers_make_what_the_shown_command_makes() {
     browser.sees("dialog .losses", "HA ends for clicked");
     browser.select("preset", "both");
     browser.sees("dialog code", "vm set clicked --vcpus 2 --addr");
+    browser.select("preset", "lossless");
+    browser.sees("dialog", "RPO 30s → 0s");
+    browser.submit();
+    let lossless = definition_of(&cluster, "clicked");
+    assert_eq!(lossless["rpo"], "0s");
+    assert!(lossless["max_loss"].is_null(), "{lossless}");
+    assert_eq!(lossless["backup"], backup);
+    browser.press("[aria-label='Edit clicked']");
+    browser.sees("dialog label:has([name=preset]:checked)", "Loses no commit");
+    browser.select("preset", "both");
+    browser.sees("dialog", "RPO 0s → 30s");
     browser.cancel();
 
     go_to_tab(&browser, "backups", "policies");

@@ -16,7 +16,7 @@ const HELP_PAGE = "protection.md";
 /** Least number of voters of which one may fail. */
 const VOTERS_MIN = 3;
 
-/** @type {Record<string, { title: string, text: string, picture: import("../../icons.js").IconName, ha?: true, backup?: true }>} */
+/** @type {Record<string, { title: string, text: string, picture: import("../../icons.js").IconName, ha?: true, backup?: true, lossless?: true }>} */
 const PRESETS = {
   none: { title: "None", text: "The data is lost if its host is lost.", picture: "vm" },
   backup: { title: "Nightly backup", text: "You can restore last night's data.", picture: "backup", backup: true },
@@ -27,12 +27,23 @@ const PRESETS = {
     ha: true,
   },
   both: { title: "Both", text: "HA for lost hosts, backups for mistakes.", picture: "good", ha: true, backup: true },
+  lossless: {
+    title: "Loses no commit",
+    text: "HA for a database. Each flush waits for a replica.",
+    picture: "volume",
+    ha: true,
+    lossless: true,
+  },
 };
+
+const isZero = (/** @type {string | undefined} */ time) => /^0+[hms]?$/.test(time ?? "");
 
 const isDaily = (/** @type {Values} */ { every }) => !every || every.startsWith("daily");
 
 /** Returns the preset that fields amount to, if there is one. @param {Values} values */
 function presetOf(values) {
+  // With a maximum loss, a degraded VM would fail over and lose commits.
+  if (isZero(values.rpo)) return values.ha && isZero(values["max-loss"] || "0") ? "lossless" : undefined;
   if (!values.ha && (values.backup ? !isDaily(values) : Number(values.replicas) > 0)) return undefined;
   const matches = (/** @type {string} */ key) =>
     Boolean(PRESETS[key].ha) === Boolean(values.ha) && Boolean(PRESETS[key].backup) === Boolean(values.backup);
@@ -58,15 +69,19 @@ export function presetCards(values) {
 /** Returns the number of replicas that an empty field means. @param {Values} values */
 export const usualReplicas = (values) => (values.ha ? "1" : "0");
 
-/** For each form: the last target, schedule and replicas that no preset has set. @type {WeakMap<HTMLFormElement, Values>} */
+/** For each form: the last values of these fields that no preset has set. @type {WeakMap<HTMLFormElement, Values>} */
 const ownValues = new WeakMap();
 
 /** Returns the fields of a preset, with as many of the user's values as it allows. @type {(key: string, own: Values, targets: string[]) => Values} */
 function fieldsOfPreset(key, own, targets) {
-  const { ha, backup } = PRESETS[key];
-  const target = backup ? own.backup || (targets[0] ?? "") : "";
+  const { ha, backup, lossless } = PRESETS[key];
   const replicas = key !== "none" && Number(own.replicas) ? own.replicas : "";
-  const fields = { ha: ha ? "on" : "", backup: target, replicas };
+  // This preset leaves the backups as they are.
+  if (lossless) return { ha: "on", replicas, rpo: "0s", "max-loss": "" };
+
+  const target = backup ? own.backup || (targets[0] ?? "") : "";
+  const rpo = isZero(own.rpo) ? "" : own.rpo;
+  const fields = { ha: ha ? "on" : "", backup: target, replicas, rpo, "max-loss": own["max-loss"] };
   if (!target) return fields;
   const keepsSchedule = own.backup && (key !== "backup" || isDaily(own));
   return { ...fields, every: keepsSchedule ? own.every : nightly() };
@@ -80,8 +95,8 @@ export function followProtection(form, name, { targets }) {
   ownValues.set(form, own);
   if (name === "preset") {
     preset(form, fieldsOfPreset(values.preset, own, targets));
-  } else if (["ha", "backup", "every", "replicas"].includes(name)) {
-    if (name === "replicas") own.replicas = values.replicas;
+  } else if (["ha", "backup", "every", "replicas", "rpo", "max-loss"].includes(name)) {
+    if (["replicas", "rpo", "max-loss"].includes(name)) own[name] = values[name];
     else if (name !== "ha" && values.backup) [own.backup, own.every] = [values.backup, values.every];
     for (const radio of form.querySelectorAll(/** @type {"input"} */ ("[name=preset]"))) {
       radio.checked = radio.value === presetOf(values);
