@@ -20,7 +20,8 @@ const LAZY_BOOT: &str = "test(/lazy|whole_base/)";
 const COPIES_OF_DISKS: &str =
     "(binary(e2e) and test(/^(points|attachments|replicas|moves|failover|pools)::/))";
 const POOL_KILLS: &str = "(binary(e2e) and test(/^pools::no_kill/))";
-const LOSSLESS: &str = "(binary(e2e) and test(/^failover::lossless::/))";
+const LOSSLESS: &str = "(binary(e2e) and test(/^failover::lossless::[^:]*$/))";
+const LOSSLESS_BUSES: &str = "(binary(e2e) and test(/^lost_copies::streams::each_disk_bus_/))";
 const DEVICES: &str = "(binary(e2e) and test(/^hardware::/))";
 const CONTAINERS: &str =
     "(binary(e2e) and test(/^(containers::|container_updates::|container_settings::a_container)/))";
@@ -89,6 +90,16 @@ pub(super) const CHECKS: &[Step] = &[
         advice: SERIES_ADVICE,
     },
     Step {
+        name: "reconnections",
+        run: |inputs| {
+            series(
+                inputs,
+                "binary(e2e) and test(/^lost_copies::streams::the_copies_are_equal_/)",
+            )
+        },
+        advice: SERIES_ADVICE,
+    },
+    Step {
         name: "moves",
         run: |inputs| series(inputs, "binary(e2e) and test(/^moves::faults::/)"),
         advice: SERIES_ADVICE,
@@ -134,7 +145,9 @@ pub(super) const CHECKS: &[Step] = &[
             with_qemu(
                 inputs,
                 Qemu::V5_2,
-                &format!("({CONTRACT} and not {LAZY_BOOT}) or {POOL_KILLS} or {CONTAINERS}"),
+                &format!(
+                    "({CONTRACT} and not {LAZY_BOOT}) or {POOL_KILLS} or {CONTAINERS} or {LOSSLESS_BUSES}"
+                ),
             )
         },
         advice: QEMU_ADVICE,
@@ -145,7 +158,7 @@ pub(super) const CHECKS: &[Step] = &[
             with_qemu(
                 inputs,
                 Qemu::V7_2,
-                &format!("{CONTRACT} or {COPIES_OF_DISKS} or {CONTAINERS}"),
+                &format!("{CONTRACT} or {COPIES_OF_DISKS} or {CONTAINERS} or {LOSSLESS_BUSES}"),
             )
         },
         advice: QEMU_ADVICE,
@@ -161,7 +174,9 @@ pub(super) const CHECKS: &[Step] = &[
             with_qemu(
                 inputs,
                 Qemu::NEWEST,
-                &format!("{CONTRACT} or {DEVICES} or {POOL_KILLS} or {CONTAINERS} or {LOSSLESS}"),
+                &format!(
+                    "{CONTRACT} or {DEVICES} or {POOL_KILLS} or {CONTAINERS} or {LOSSLESS} or {LOSSLESS_BUSES}"
+                ),
             )
         },
         advice: QEMU_ADVICE,

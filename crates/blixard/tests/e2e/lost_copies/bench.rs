@@ -78,6 +78,11 @@ impl Bench {
         let mut disk = BOOT_CODE.concat();
         disk.resize(TEXT_AT, 0);
         disk.extend(text.as_bytes());
+        self.import_code(name, disk);
+    }
+
+    /// Imports a disk that begins with this code.
+    pub(super) fn import_code(&self, name: &str, mut disk: Vec<u8>) {
         disk.resize(1 << 20, 0);
         disk[SECTOR_BYTES - 2..SECTOR_BYTES].copy_from_slice(&[0x55, 0xaa]);
         let file = self.cluster.env.write("counter.raw", disk);

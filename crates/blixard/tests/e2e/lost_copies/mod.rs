@@ -10,6 +10,7 @@ mod power_cuts;
 mod recovery;
 mod sequence;
 mod series;
+mod streams;
 mod trash;
 mod work_in_upgrades;
 

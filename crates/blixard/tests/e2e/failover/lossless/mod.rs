@@ -1,6 +1,8 @@
 //! A guest with `--rpo 0` appends numbered records to two disks, and reports each number once both disks have flushed
 //! it. After any fault, its next boot must find all reported records, without a gap.
 
+mod catching_up;
+
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
@@ -83,11 +85,15 @@ const FAULTS: [Fault; 10] = [
 impl Watched {
     /// Starts three hosts, and the VM `db` with some flags.
     fn appending(flags: &str) -> Self {
+        Self::appending_with(SCRIPT, flags)
+    }
+
+    fn appending_with(script: &str, flags: &str) -> Self {
         let (mut lab, lan) = new_lab(Family::V4);
         let hosts = [(); 3].map(|()| lab.host(lan, Link::default()).unwrap());
         let cluster = Cluster::on_hosts(Plan::qemu(3), lab, &hosts).started();
         let watched = Self {
-            observer: Observer::with_script(&cluster, SCRIPT),
+            observer: Observer::with_script(&cluster, script),
             cluster,
         };
         watched.run(1, "volume create data --size 32M");
@@ -312,9 +318,17 @@ fn the_vm_gets_in_sync_again_after_each_operation() {
         watched.run(1, &format!("pool add fast {folder} --host {host}"));
     }
     watched.run(1, "volume create extra --size 4M");
+    let backups = watched.cluster.env.path("backups");
+    std::fs::create_dir(&backups).unwrap();
+    let backups = as_text(&backups);
+    watched.run(
+        1,
+        &format!("backup target add nas {backups} --no-encryption"),
+    );
 
     for line in [
         "vm snapshot create db early",
+        "backup create db --target nas",
         "vm set db --disk 40M",
         "volume grow data --size 40M",
         "volume attach extra db",
@@ -325,6 +339,7 @@ fn the_vm_gets_in_sync_again_after_each_operation() {
         "vm migrate db",
         "vm migrate db",
         "volume move data --pool fast",
+        "vm set db --replicas 1",
     ] {
         println!("{line}");
         watched.run(1, line);
@@ -335,8 +350,13 @@ fn the_vm_gets_in_sync_again_after_each_operation() {
         }
         watched.write_records(10);
     }
+    let drained = watched.in_sync(1).own;
+    watched.run(1, &format!("host drain {drained}"));
+    watched.run(1, &format!("host uncordon {drained}"));
+    assert_ne!(watched.in_sync(1).own, drained);
+
     let boots = watched.checked_boots();
-    let migrations = 2;
+    let migrations = 3;
     assert_eq!(boots.len(), 1 + migrations, "a restart: {boots:?}");
 
     let hosts = watched.in_sync(1);
