@@ -21,6 +21,7 @@ pub mod grafana;
 pub mod guest;
 pub mod interrupt;
 pub mod mirror;
+mod npm;
 pub mod pages;
 pub mod pictures;
 pub mod process;

@@ -1,22 +1,21 @@
 //! `cargo xtask pages`: checks the JavaScript of the web dashboard with ESLint, and with tsc against the types of the API.
 //! It also checks the identity provider of `cargo xtask sign-on`.
 
-use crate::{process, setup, workspace_root};
+use crate::{npm, process, workspace_root};
 use anyhow::{Context, Result, ensure};
 use std::fs;
 use std::process::Command;
 
-const LOCK: &str = "package-lock.json";
+/// TypeScript 7. The package `typescript` is version 5, whose library openapi-typescript needs.
+const TSC: &str = "node_modules/type-checker/bin/tsc";
 /// Arguments of tsc for the identity provider, which runs in Node.js.
-const PROVIDER_CHECK: &str = "--allowJs --checkJs --strict --noEmit --skipLibCheck --module nodenext --types node provider.js";
+const PROVIDER_CHECK: &str = "--ignoreConfig --allowJs --checkJs --strict --noEmit --skipLibCheck --module nodenext --types node provider.js";
 
 /// Installs the tools below `target/` if necessary, and runs them.
 pub fn run() -> Result<()> {
-    setup::install_missing(&[setup::Tool::Npm])?;
     let root = workspace_root();
     let folder = workspace_root().join("target/pages");
     let source = root.join("crates/blixard-ui");
-    let installed = folder.join("installed");
     let tool = |program: &str, arguments: &[&str]| {
         let status = Command::new(program)
             .args(arguments)
@@ -41,14 +40,7 @@ pub fn run() -> Result<()> {
             .arg(root.join("xtask/sign-on/provider.js"))
             .arg(&folder),
     )?;
-    let lock = fs::read(folder.join(LOCK)).context("read the versions of the tools")?;
-    if fs::read(&installed).ok().as_ref() != Some(&lock) {
-        tool(
-            "npm",
-            &["ci", "--ignore-scripts", "--no-audit", "--no-fund"],
-        )?;
-        fs::write(installed, lock)?;
-    }
+    npm::install(&folder)?;
 
     // A request may leave out a field that has a default.
     let api = root.join("docs/openapi.json").display().to_string();
@@ -63,6 +55,6 @@ pub fn run() -> Result<()> {
     )?;
     let provider_check = Vec::from_iter(PROVIDER_CHECK.split(' '));
     tool("node_modules/.bin/eslint", &["assets", "provider.js"])
-        .and(tool("node_modules/.bin/tsc", &["--project", "."]))
-        .and(tool("node_modules/.bin/tsc", &provider_check))
+        .and(tool(TSC, &["--project", "."]))
+        .and(tool(TSC, &provider_check))
 }

@@ -108,8 +108,6 @@ pub enum Tool {
     Fio,
     /// `strace`: counts the system calls of a node.
     Strace,
-    /// `npm`, with `node`: runs the checks of the dashboard's pages.
-    Npm,
     /// `qemu-system-aarch64`, and the UEFI firmware for its guests.
     ArmQemu,
     /// See [`Tool::ArmQemu`].
@@ -164,7 +162,6 @@ pub const TESTS: &[Tool] = &[
     Tool::ArmQemu,
     Tool::ArmFirmware,
     Tool::Swtpm,
-    Tool::Npm,
     Tool::Chromium,
     Tool::Chromedriver,
 ];
@@ -341,7 +338,6 @@ impl Tool {
             Self::VirtInstall => "virt-install",
             Self::Fio => "fio",
             Self::Strace => "strace",
-            Self::Npm => "npm",
             Self::ArmQemu => "qemu-system-aarch64",
             Self::ArmFirmware => "AAVMF",
             Self::ArmBinutils => "aarch64-linux-gnu-strip",
@@ -407,7 +403,6 @@ impl Tool {
             (Self::Skopeo, _) => "skopeo",
             (Self::Glewlwyd, Debian | Ubuntu) => "glewlwyd",
             (Self::Glewlwyd, _) => return None,
-            (Self::Npm, _) => "npm",
             (Self::Restic, _) => "restic",
             (Self::Pasta, _) => "passt",
             (Self::WireguardGo, Fedora | Arch) => return None,

@@ -32,7 +32,7 @@ export async function until(check) {
       failures = 0;
     } catch (error) {
       if (needsUpgrade(error))
-        throw new Error("it has begun, but the page can follow it only after the cluster's upgrade");
+        throw new Error("it has begun, but the page can follow it only after the cluster's upgrade", { cause: error });
       const mayPass = ["unavailable", "no_leader"].includes(failureOf(error).kind ?? "");
       if (!mayPass || ++failures > FAILURES_MAX) throw error;
     }

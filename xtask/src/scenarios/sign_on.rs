@@ -2,7 +2,7 @@
 
 use super::{NODES, prepare, tiny_guest};
 use crate::setup::{self, Tool};
-use crate::{process, workspace_root};
+use crate::{npm, process, workspace_root};
 use anyhow::{Context, Result};
 use std::fs;
 use std::path::PathBuf;
@@ -13,7 +13,6 @@ const BROWSER: &str = include_str!("browser.sh");
 /// Runs the scenarios.
 pub fn run() -> Result<()> {
     let tools = [
-        Tool::Npm,
         Tool::Curl,
         Tool::Openssl,
         Tool::Ssh,
@@ -44,13 +43,6 @@ fn install_provider() -> Result<PathBuf> {
     let source = workspace_root().join("xtask/sign-on/.");
     process::output(Command::new("cp").arg("-r").arg(source).arg(&folder))?;
 
-    let lock = fs::read(folder.join("package-lock.json")).context("read the provider's version")?;
-    let installed = folder.join("installed");
-    if fs::read(&installed).ok().as_ref() != Some(&lock) {
-        let mut npm = Command::new("npm");
-        npm.args(["ci", "--ignore-scripts", "--no-audit", "--no-fund"]);
-        process::check(npm.current_dir(&folder))?;
-        fs::write(installed, lock)?;
-    }
+    npm::install(&folder)?;
     Ok(folder.join("provider.js"))
 }
