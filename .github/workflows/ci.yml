@@ -21,11 +21,14 @@ jobs:
     timeout-minutes: 120
     # The tests need Debian's packages, and make namespaces.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/setup-node@v4
+        with:
+          node-version: 26
       - run: .ci/run
 
   # No node runs on a Mac, so this job tries only commands that need no cluster.

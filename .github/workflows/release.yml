@@ -13,7 +13,7 @@ jobs:
     timeout-minutes: 300
     # The checks of the release boot a guest, and make namespaces.
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4

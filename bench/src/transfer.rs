@@ -378,12 +378,12 @@ pub(super) fn write_disk(path: &Path, seed: u32, mib: u32) -> Result<()> {
     let mut state = u64::from(seed) << 32 | 0x9e37_79b9;
     let mut block = vec![0; 1 << 20];
     for number in 0..mib {
-        for word in block.chunks_exact_mut(8) {
+        for word in block.as_chunks_mut().0 {
             // This is xorshift: it is fast, and its period is far longer than any image.
             state ^= state << 13;
             state ^= state >> 7;
             state ^= state << 17;
-            word.copy_from_slice(&state.to_le_bytes());
+            *word = state.to_le_bytes();
         }
         if number == 0 {
             block[510..512].copy_from_slice(&[0x55, 0xaa]);

@@ -14,7 +14,7 @@ const MAGIC_AT: usize = 257;
 pub(crate) fn layer(input: &[u8]) -> Result<Vec<u8>, String> {
     // Longer inputs only repeat what shorter ones reach.
     let mut archive = input[..input.len().min(64 << 10)].to_vec();
-    for block in archive.chunks_exact_mut(BLOCK_BYTES) {
+    for block in archive.as_chunks_mut::<BLOCK_BYTES>().0 {
         if block[MAGIC_AT..].starts_with(b"ustar") {
             block[CHECKSUM].fill(b' ');
             let sum: u32 = block.iter().copied().map(u32::from).sum();

@@ -30,7 +30,7 @@ fn named<N: Into<String>, B: Into<Vec<u8>>>(
 }
 
 fn postcard(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("plain data always encodes into memory")
+    postcard::to_vec(value).expect("plain data always encodes into memory")
 }
 
 /// Reads a golden file, which contains an encoding as hexadecimal text.

@@ -294,7 +294,7 @@ impl Source {
 async fn observe(connection: &Connection, hash: BlobHash) -> io::Result<ObserveItem> {
     let (mut send, recv) = connection.open_bi().await?;
     let request = Request::Observe(ObserveRequest::new(Hash::from_bytes(hash.0)));
-    send.write_all(&postcard::to_stdvec(&request).map_err(io::Error::other)?)
+    send.write_all(&postcard::to_vec(&request).map_err(io::Error::other)?)
         .await?;
     send.finish().map_err(io::Error::other)?;
     read_answer(recv).await
@@ -349,13 +349,13 @@ mod tests {
             size: 1 << 30,
             ranges,
         };
-        let answer = postcard::to_stdvec(&record_report).unwrap();
+        let answer = postcard::to_vec(&record_report).unwrap();
         assert!(
             answer.len() > 127,
             "the length must take more than one byte"
         );
         let with_length =
-            |length: u64| [postcard::to_stdvec(&length).unwrap(), answer.clone()].concat();
+            |length: u64| [postcard::to_vec(&length).unwrap(), answer.clone()].concat();
         let good = read_answer(with_length(answer.len() as u64).as_slice())
             .await
             .unwrap();

@@ -206,13 +206,12 @@ impl Server {
             Some(edge) => &held.ranges & &ChunkRanges::from(..*edge),
             None => held.ranges,
         };
-        let item = postcard::to_stdvec(&ObserveItem {
+        let item = postcard::to_vec(&ObserveItem {
             size: held.bytes,
             ranges,
         })
         .map_err(io::Error::other)?;
-        let message =
-            postcard::to_extend(&(item.len() as u64), Vec::new()).map_err(io::Error::other)?;
+        let message = postcard::to_vec(&(item.len() as u64)).map_err(io::Error::other)?;
         self.send(send, [message, item].concat().into()).await
     }
 

@@ -133,7 +133,7 @@ impl SharedFetch {
     pub(super) async fn check_space(&self, bytes: u64) -> Result<(), NoSpace> {
         let deducted =
             self.unchecked_bytes
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
                     left.checked_sub(bytes)
                 });
         if deducted.is_err() {

@@ -79,8 +79,10 @@ impl Batch {
 }
 
 fn entry_of(commands: Vec<Bytes>, stops_at_rejection: bool) -> Bytes {
-    let entry = postcard::to_extend(&(stops_at_rejection, commands), vec![FORMAT]);
-    entry.expect("bytes always encode into memory").into()
+    let mut entry = vec![FORMAT];
+    postcard::to_extend(&(stops_at_rejection, commands), &mut entry)
+        .expect("bytes always encode into memory");
+    entry.into()
 }
 
 /// Packs encoded commands into few entries of a limited size. Returns each with the number of its commands.

@@ -83,7 +83,7 @@ pub(super) fn entry_bytes(entry: &Entry) -> usize {
 }
 
 fn compress(block: &[Entry]) -> io::Result<Bytes> {
-    let encoded = postcard::to_stdvec(block).map_err(io::Error::other)?;
+    let encoded = postcard::to_vec(block).map_err(io::Error::other)?;
     let compressed = zstd::bulk::compress(&encoded, ZSTD_LEVEL)?;
     Ok(Bytes::copy_from_slice(&compressed))
 }
@@ -139,7 +139,7 @@ impl<E: Environment> Received<E> {
 /// Fuzzing uses this to check the decoder.
 #[doc(hidden)]
 pub fn reread_append(frame: &[u8], bytes_max: usize) -> io::Result<Vec<u8>> {
-    postcard::to_stdvec(&Received::<Real>::decode(frame)?.expand_up_to(bytes_max)?)
+    postcard::to_vec(&Received::<Real>::decode(frame)?.expand_up_to(bytes_max)?)
         .map_err(io::Error::other)
 }
 
@@ -210,11 +210,11 @@ mod tests {
         let [short, long] = [60..67, 60..570].map(|range| request(1, range));
         assert_eq!(
             frame(&mut Blocks::default(), short.clone()),
-            postcard::to_stdvec(&short).unwrap()
+            postcard::to_vec(&short).unwrap()
         );
         assert!(
             frame(&mut Blocks::default(), long.clone()).len()
-                < postcard::to_stdvec(&long).unwrap().len() / 2
+                < postcard::to_vec(&long).unwrap().len() / 2
         );
     }
 
@@ -230,7 +230,7 @@ mod tests {
     #[test]
     fn cut_frames_and_blocks_that_expand_too_far_are_refused() {
         let whole = frame(&mut Blocks::default(), request(1, 0..70));
-        let request_len = postcard::to_stdvec(&request(1, 0..0)).unwrap().len();
+        let request_len = postcard::to_vec(&request(1, 0..0)).unwrap().len();
         for len in (0..whole.len()).filter(|len| *len != request_len) {
             assert_eq!(
                 entries(&whole[..len]).unwrap_err().kind(),
@@ -242,7 +242,7 @@ mod tests {
         // Zeros decode as an empty list.
         let half =
             Bytes::from(zstd::bulk::compress(&vec![0; FRAME_BYTES_MAX / 2], ZSTD_LEVEL).unwrap());
-        let of = |count| postcard::to_stdvec(&(request(1, 0..0), vec![&half; count])).unwrap();
+        let of = |count| postcard::to_vec(&(request(1, 0..0), vec![&half; count])).unwrap();
         assert!(entries(&of(2)).is_ok());
         assert!(
             entries(&of(3))

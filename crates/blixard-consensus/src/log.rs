@@ -192,8 +192,9 @@ pub(super) fn extend(db: Database, path: PathBuf, rewrite: &Rewrite) -> io::Resu
 }
 
 fn encode<T: serde::Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_extend(value, Vec::with_capacity(256))
-        .expect("plain data always encodes into memory")
+    let mut bytes = Vec::with_capacity(256);
+    postcard::to_extend(value, &mut bytes).expect("plain data always encodes into memory");
+    bytes
 }
 
 impl<E: Environment> LogStore<E> {

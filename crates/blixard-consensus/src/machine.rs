@@ -376,7 +376,7 @@ impl<E: Environment> Machine<E> {
         erasure_due: Option<u64>,
     ) -> io::Result<()> {
         let last_log_id = meta.last_log_id;
-        let meta = postcard::to_stdvec(meta).map_err(io::Error::other)?;
+        let meta = postcard::to_vec(meta).map_err(io::Error::other)?;
         let db = self.db.clone();
         let path = self.path.clone();
         let written = E::blocking(move || {

@@ -96,7 +96,8 @@ pub(super) async fn in_time<E: Environment, T: Send>(
 
 /// Appends a frame to a buffer.
 pub(super) fn put_frame<T: Serialize>(buffer: &mut BytesMut, value: &T) -> io::Result<()> {
-    let encoded = postcard::to_extend(value, Vec::with_capacity(256)).map_err(io::Error::other)?;
+    let mut encoded = Vec::with_capacity(256);
+    postcard::to_extend(value, &mut encoded).map_err(io::Error::other)?;
     let len = encoded.len();
     if len > FRAME_BYTES_MAX {
         return Err(io::Error::other(format!(

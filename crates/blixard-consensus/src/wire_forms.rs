@@ -110,7 +110,7 @@ mod tests {
     use crate::Real;
 
     fn bytes(message: &impl Serialize) -> Vec<u8> {
-        postcard::to_stdvec(message).unwrap()
+        postcard::to_vec(message).unwrap()
     }
 
     #[test]

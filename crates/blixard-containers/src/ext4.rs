@@ -226,7 +226,8 @@ fn stored_acl(value: &[u8]) -> Vec<u8> {
     const NAMED_USER: u8 = 0x02;
     const NAMED_GROUP: u8 = 0x08;
     let mut stored = 1_u32.to_le_bytes().to_vec();
-    for entry in value.get(4..).unwrap_or_default().chunks_exact(8) {
+    let (entries, _) = value.get(4..).unwrap_or_default().as_chunks::<8>();
+    for entry in entries {
         let has_id = matches!(entry[0], NAMED_USER | NAMED_GROUP);
         stored.extend(if has_id { entry } else { &entry[..4] });
     }

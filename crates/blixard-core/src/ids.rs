@@ -83,23 +83,33 @@ macro_rules! bytes_id {
 
 bytes_id!(
     /// Public key of a node or a client, which is also its address on the network.
-    EndpointId, 32, "an endpoint id"
+    EndpointId,
+    32,
+    "an endpoint id"
 );
 bytes_id!(
     /// Public key that identifies a cluster, generated when its first node starts.
-    ClusterId, 32, "a cluster id"
+    ClusterId,
+    32,
+    "a cluster id"
 );
 bytes_id!(
     /// BLAKE3 hash that identifies a blob.
-    BlobHash, 32, "a blob hash"
+    BlobHash,
+    32,
+    "a blob hash"
 );
 bytes_id!(
     /// BLAKE3 hash of an image's manifest. A VM pins its image by this hash.
-    ImageId, 32, "an image id"
+    ImageId,
+    32,
+    "an image id"
 );
 bytes_id!(
     /// BLAKE3 hash of a ticket's secret. The state never contains the secret itself.
-    SecretHash, 32, "a secret's hash"
+    SecretHash,
+    32,
+    "a secret's hash"
 );
 
 impl SecretHash {
@@ -111,52 +121,76 @@ impl SecretHash {
 
 bytes_id!(
     /// Identifies a join token without revealing its secret.
-    TokenId, 8, "a token id"
+    TokenId,
+    8,
+    "a token id"
 );
 bytes_id!(
     /// Identifies something that a node shares with the holders of a ticket, without revealing the ticket's secret.
-    ShareId, 8, "a share id"
+    ShareId,
+    8,
+    "a share id"
 );
 bytes_id!(
     /// Identifies a VM as long as it exists. A later VM may reuse its name, but not its id.
-    VmId, 16, "a vm id"
+    VmId,
+    16,
+    "a vm id"
 );
 bytes_id!(
     /// Identifies a disk that guests write to.
-    DiskId, 16, "a disk id"
+    DiskId,
+    16,
+    "a disk id"
 );
 bytes_id!(
     /// Identifies a snapshot or backup. Records of earlier releases also use this type for other ids, such as those of
     /// operations. `From` converts such an id to its own type.
-    PointId, 8, "the id of a backup or snapshot"
+    PointId,
+    8,
+    "the id of a backup or snapshot"
 );
 bytes_id!(
     /// Identifies an operation.
-    OperationId, 8, "the id of an operation"
+    OperationId,
+    8,
+    "the id of an operation"
 );
 bytes_id!(
     /// Identifies a rule of single sign-on. It is a hash of the rule.
-    RuleId, 8, "the id of a rule"
+    RuleId,
+    8,
+    "the id of a rule"
 );
 bytes_id!(
     /// Identifies a pool of one host. Its folder is named after it.
-    PoolId, 8, "the id of a pool"
+    PoolId,
+    8,
+    "the id of a pool"
 );
 bytes_id!(
     /// Identifies an entry of a node's trash.
-    EntryId, 8, "the id of an entry of the trash"
+    EntryId,
+    8,
+    "the id of an entry of the trash"
 );
 bytes_id!(
     /// Names the content that a replica has got. The hypervisor records all later writes under this name.
-    PointMark, 8, "the mark of a point"
+    PointMark,
+    8,
+    "the mark of a point"
 );
 bytes_id!(
     /// Identifies a branch in the history of a disk. A promotion or restore gives its own id to the branch that it begins.
-    BranchId, 8, "the id of a branch"
+    BranchId,
+    8,
+    "the id of a branch"
 );
 bytes_id!(
     /// Identifies one boot of a host.
-    BootId, 16, "the id of a boot"
+    BootId,
+    16,
+    "the id of a boot"
 );
 
 /// Converts an id from and to the type that it has in released records.
@@ -179,23 +213,33 @@ released_as_point_id!(OperationId, EntryId, PointMark, BranchId);
 
 bytes_id!(
     /// Identifies one request of one user. A command that arrives twice under the same id is applied once.
-    RequestId, 16, "a request id"
+    RequestId,
+    16,
+    "a request id"
 );
 bytes_id!(
     /// Holder of a lease: a random id for one data directory during one boot of its host.
-    HolderId, 16, "the id of a holder"
+    HolderId,
+    16,
+    "the id of a holder"
 );
 bytes_id!(
     /// Identifies an unbroken sequence of a guest's writes on their way to a replica.
-    StreamId, 8, "the id of a stream"
+    StreamId,
+    8,
+    "the id of a stream"
 );
 bytes_id!(
     /// Hash of the definition of a VM, which tells one version of it from another.
-    Revision, 16, "a revision"
+    Revision,
+    16,
+    "a revision"
 );
 bytes_id!(
     /// First half of the BLAKE3 hash of a request: its operation, its arguments and its client.
-    ContentHash, 16, "a content hash"
+    ContentHash,
+    16,
+    "a content hash"
 );
 
 /// Small number that the operator gives a node (`--id 1`).

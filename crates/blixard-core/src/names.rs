@@ -184,7 +184,10 @@ pub(crate) const PROJECT_CHARS_MAX: usize = 32;
 
 name_type!(
     /// Name of a project: lower-case letters, digits and `-`, at most 32.
-    ProjectName, "a project name", PROJECT_CHARS_MAX, is_label_char
+    ProjectName,
+    "a project name",
+    PROJECT_CHARS_MAX,
+    is_label_char
 );
 
 impl ProjectName {
@@ -217,20 +220,30 @@ impl std::borrow::Borrow<str> for ProjectName {
 
 name_type!(
     /// Name of a target for backups: lower-case letters, digits and `-`, at most 63.
-    TargetName, "a target name", 63, is_label_char
+    TargetName,
+    "a target name",
+    63,
+    is_label_char
 );
 name_in_project_type!(
     /// Name of a volume: lower-case letters, digits and `-`. It has at most 36, like the serial number of a disk. A dot
     /// and its project may follow.
-    VolumeName, "a volume name", 36
+    VolumeName,
+    "a volume name",
+    36
 );
 name_in_project_type!(
     /// Name of a policy: lower-case letters, digits and `-`, at most 32. A dot and its project may follow.
-    PolicyName, "a policy name", 32
+    PolicyName,
+    "a policy name",
+    32
 );
 name_type!(
     /// Name of a LAN: lower-case letters, digits and `-`, at most 32.
-    LanName, "a network name", 32, is_label_char
+    LanName,
+    "a network name",
+    32,
+    is_label_char
 );
 
 name_type!(
@@ -266,5 +279,8 @@ name_type!(
 
 name_type!(
     /// Name of an image: lower-case letters, digits, `.`, `_` and `-`, at most 63.
-    ImageName, "an image name", 63, |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '.' | '_' | '-')
+    ImageName,
+    "an image name",
+    63,
+    |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '.' | '_' | '-')
 );

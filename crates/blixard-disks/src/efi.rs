@@ -81,12 +81,11 @@ impl Layout {
         if folder >= self.first_cluster {
             content.truncate(self.cluster_bytes as usize);
         }
-        let entries = content
-            .chunks_exact(ENTRY_BYTES)
-            .take_while(|entry| entry[0] != 0);
+        let (entries, _) = content.as_chunks::<ENTRY_BYTES>();
+        let entries = entries.iter().take_while(|entry| entry[0] != 0);
         let entries =
             entries.filter(|entry| ![DELETED, b'.'].contains(&entry[0]) && entry[11] != LONG_NAME);
-        let entry = |entry: &[u8]| {
+        let entry = |entry: &[u8; ENTRY_BYTES]| {
             let cluster = number(&entry[20..22]) << 16 | number(&entry[26..28]);
             Entry {
                 name: entry[..11].to_ascii_uppercase(),

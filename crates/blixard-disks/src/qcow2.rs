@@ -276,14 +276,8 @@ fn read_table(file: &mut (impl Read + Seek), offset: u64, bytes: u64) -> Result<
     let mut table = vec![0; bytes as usize];
     file.seek(SeekFrom::Start(offset))?;
     file.read_exact(&mut table)?;
-    let entries = table.chunks_exact(8);
-    Ok(entries
-        .map(|entry| {
-            entry
-                .iter()
-                .fold(0, |value, &byte| value << 8 | u64::from(byte))
-        })
-        .collect())
+    let (entries, _) = table.as_chunks();
+    Ok(entries.iter().copied().map(u64::from_be_bytes).collect())
 }
 
 fn read_up_to(file: &mut impl Read, buffer: &mut [u8]) -> io::Result<usize> {

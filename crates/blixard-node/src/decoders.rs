@@ -41,7 +41,7 @@ fn json<T: Serialize>(value: &T) -> Vec<u8> {
 }
 
 fn postcard<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("plain data always encodes into memory")
+    postcard::to_vec(value).expect("plain data always encodes into memory")
 }
 
 /// Runs a future on a runtime of this thread. All input is in memory, so it ends soon.

@@ -7,7 +7,7 @@ use crate::documents::{self, DocumentTicket};
 use crate::shares::{self, Listing, ShareTicket};
 
 fn postcard<T: Serialize>(value: &T) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("plain data always encodes into memory")
+    postcard::to_vec(value).expect("plain data always encodes into memory")
 }
 
 /// Decodes a document's key, as another member stored it.

@@ -302,7 +302,7 @@ impl RaftStateMachine<Group<Simulated>> for Applier {
     {
         while let Some((entry, mut responder)) = entries.try_next().await? {
             let index = entry.index();
-            let content = postcard::to_stdvec(&entry.payload).map_err(io::Error::other)?;
+            let content = postcard::to_vec(&entry.payload).map_err(io::Error::other)?;
             let entries = self.distort(entry);
             // The bug may add entries around the command. The answer is that of the command itself, the one in the
             // middle.

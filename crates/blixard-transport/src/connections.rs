@@ -106,7 +106,7 @@ async fn end_when_unused(slot: Weak<tokio::sync::Mutex<Slot>>, every: Duration) 
 /// Dials to one peer. While the peer does not answer, only one protocol at a time dials it, and the result counts for
 /// all.
 ///
-/// This saves more than a few packets. iroh (1.4.1) puts packets for an unreachable relay into a short queue, and
+/// This saves more than a few packets. iroh (1.7) puts packets for an unreachable relay into a short queue, and
 /// empties it every few seconds. While that queue is full, iroh sends through no other relay either.
 #[derive(Debug, Default)]
 struct PeerDials {

@@ -2,7 +2,7 @@
 //!
 //! QUIC does that after its idle time-out, but extends the time-out to three times the wait for an acknowledgement. One
 //! packet that was delayed by an outage can thus keep a dead connection for a minute. Requests on it get no answer, and
-//! iroh (1.4.1) sends each new dial to its dead address.
+//! iroh (1.7) sends each new dial to its dead address.
 
 use std::collections::HashMap;
 use std::time::Duration;

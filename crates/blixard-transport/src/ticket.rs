@@ -58,8 +58,8 @@ impl TicketKind {
 
     /// Encodes a ticket with this content.
     pub fn seal(self, content: &impl Serialize) -> String {
-        let mut bytes = postcard::to_extend(content, vec![FORMAT])
-            .expect("plain data always encodes into memory");
+        let mut bytes =
+            postcard::to_vec(&(FORMAT, content)).expect("plain data always encodes into memory");
         bytes.extend(checksum(&bytes));
         format!(
             "{}{}",

@@ -137,7 +137,7 @@ impl ConnectionMonitor {
         all
     }
 
-    /// Closes the connections with a peer if none of them has the path that iroh (1.4.1) has selected for that peer.
+    /// Closes the connections with a peer if none of them has the path that iroh (1.7) has selected for that peer.
     /// iroh sends each new dial only along the selected path, which may lead to an old address of the peer. iroh keeps
     /// that selection as long as any connection to the peer is open.
     pub(super) fn close_if_misrouted(&self, peer: EndpointId) {

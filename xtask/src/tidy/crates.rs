@@ -111,12 +111,7 @@ const CRATES: &[(&str, &[&str])] = &[
     ("blixard-provider", &[]),
     (
         "blixard-ui",
-        &[
-            "blixard-core",
-            "blixard-runtime",
-            "blixard-api",
-            "blixard-client",
-        ],
+        &["blixard-core", "blixard-runtime", "blixard-api"],
     ),
     (
         "blixard-simulator",

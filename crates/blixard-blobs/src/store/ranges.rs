@@ -43,8 +43,8 @@ pub(super) fn boot_id() -> [u8; ID_BYTES] {
             .chars()
             .filter_map(|digit| digit.to_digit(16)?.try_into().ok())
             .collect();
-        for (byte, pair) in id.iter_mut().zip(digits.chunks_exact(2)) {
-            *byte = pair[0] << 4 | pair[1];
+        for (byte, [high, low]) in id.iter_mut().zip(digits.as_chunks().0) {
+            *byte = high << 4 | low;
         }
         if digits.len() != 2 * ID_BYTES {
             // Without random bytes, all such processes share the same id.
@@ -93,8 +93,9 @@ impl Verified {
         let id = head[..ID_BYTES].try_into().expect("it is as long");
         let bytes = number(&head[ID_BYTES..ID_BYTES + 8]);
         // After a crash of the host, ranges that were not written are read as zeros, or are incomplete.
+        let (ranges, _) = ranges.as_chunks::<RANGE_BYTES>();
         let ranges = ranges
-            .chunks_exact(RANGE_BYTES)
+            .iter()
             .map(|range| number(&range[..8])..number(&range[8..]));
         let last = ChunkNum::chunks(bytes).0;
         let sound = ranges.filter(|range| range.start < range.end && range.end <= last);

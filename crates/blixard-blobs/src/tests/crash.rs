@@ -201,7 +201,7 @@ async fn work_and_die((dir, source, manifests, seed): Work) {
         // Only the first message has a receiver.
         let _ = done.send(());
     };
-    for number in 0.. {
+    for number in 0..usize::MAX {
         let kept: Vec<ImageId> = node.images.kept().into_iter().collect();
         // The first operation adds something, so that there is something to lose.
         match if number == 0 { 0 } else { draw(4) } {

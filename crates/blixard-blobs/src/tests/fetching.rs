@@ -361,7 +361,7 @@ async fn pieces_of_a_stalled_source_are_fetched_from_another() {
             size: 1 << 40,
             ranges: ChunkRanges::all(),
         };
-        let boast = postcard::to_stdvec(&boast).unwrap();
+        let boast = postcard::to_vec(&boast).unwrap();
         let boast = [vec![u8::try_from(boast.len()).unwrap()], boast].concat();
         let mut open = Vec::new();
         while let Ok((mut send, mut recv)) = connection.accept_bi().await {
@@ -426,7 +426,7 @@ async fn push_requests_are_refused_even_from_members() {
     let (mut send, mut recv) = connection.open_bi().await.unwrap();
     let ranges =
         iroh_blobs::protocol::GetRequest::blob(iroh_blobs::Hash::from_bytes(hash.0)).ranges;
-    let request = postcard::to_stdvec(&PushRequest::new(
+    let request = postcard::to_vec(&PushRequest::new(
         iroh_blobs::Hash::from_bytes(hash.0),
         ranges,
     ))

@@ -54,7 +54,7 @@ async fn over_streams(
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
         let ranges = ChunkRanges::bytes(number * each..(number + 1) * each);
         let request = Request::Get(GetRequest::blob_ranges(Hash::from_bytes(hash.0), ranges));
-        send.write_all(&postcard::to_stdvec(&request).unwrap())
+        send.write_all(&postcard::to_vec(&request).unwrap())
             .await
             .unwrap();
         send.finish().unwrap();

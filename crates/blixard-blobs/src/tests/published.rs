@@ -88,7 +88,7 @@ async fn ticket_holders_can_fetch_only_published_blobs() {
         GetRequest::blob(Hash::from_bytes(hidden.hash.0)),
     ] {
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
-        let request = postcard::to_stdvec(&iroh_blobs::protocol::Request::Get(request)).unwrap();
+        let request = postcard::to_vec(&iroh_blobs::protocol::Request::Get(request)).unwrap();
         send.write_all(&request).await.unwrap();
         send.finish().unwrap();
         let answer = in_time(recv.read_to_end(8 << 20)).await;

@@ -71,7 +71,14 @@ pub(super) fn with_empty_collections(text: &str) -> Result<String, UnknownTag> {
         }
 
         let key = last_key.take();
-        let Event::Scalar(value, ScalarStyle::Plain, 0, None) = &event else {
+        let Event::Scalar {
+            value,
+            style: ScalarStyle::Plain { .. },
+            anchor_id: 0,
+            tag: None,
+            ..
+        } = &event
+        else {
             continue;
         };
         if let Some((empty, end)) = key.filter(|_| span.is_empty() || value.is_empty())
@@ -103,7 +110,12 @@ fn empty_value_of(key: &str) -> Option<&'static str> {
 pub(super) fn line_of_folded_script(text: &str) -> Option<usize> {
     let lines: Vec<&str> = text.lines().collect();
     for (event, span) in Parser::new_from_str(text).map_while(Result::ok) {
-        let Event::Scalar(value, ScalarStyle::Folded, ..) = event else {
+        let Event::Scalar {
+            value,
+            style: ScalarStyle::Folded { .. },
+            ..
+        } = event
+        else {
             continue;
         };
         let first = value.trim_start().lines().next().unwrap_or_default();

@@ -72,5 +72,5 @@ pub(crate) enum FeedRefusal {
 /// Decodes a pull and the offer that follows it, and encodes both again. Fuzzing uses this to check the decoders.
 #[doc(hidden)]
 pub fn reread_feed(exchange: &[u8]) -> io::Result<Vec<u8>> {
-    postcard::to_stdvec(&decode::<(Pull, Offer)>(exchange)?).map_err(io::Error::other)
+    postcard::to_vec(&decode::<(Pull, Offer)>(exchange)?).map_err(io::Error::other)
 }

@@ -50,7 +50,7 @@ struct Sector<'a> {
 }
 
 impl<'a> Sector<'a> {
-    fn parse(bytes: &'a [u8]) -> Option<Self> {
+    fn parse(bytes: &'a [u8; SECTOR_BYTES]) -> Option<Self> {
         let (checksum, rest) = bytes.split_first_chunk::<CHECKSUM_BYTES>()?;
         if *checksum != checksum_of(rest) {
             return None;
@@ -82,7 +82,8 @@ fn stored_bytes(record_bytes: usize) -> usize {
 fn sectors_of(number: u64, record: &[u8]) -> Vec<u8> {
     let mut pages = vec![0; stored_bytes(record.len())];
     let mut pieces = record.chunks(CONTENT_BYTES);
-    for (sector, position) in pages.chunks_exact_mut(SECTOR_BYTES).zip(0_u32..) {
+    let (sectors, _) = pages.as_chunks_mut::<SECTOR_BYTES>();
+    for (sector, position) in sectors.iter_mut().zip(0_u32..) {
         let piece = pieces.next().unwrap_or_default();
         sector[8..16].copy_from_slice(&number.to_le_bytes());
         sector[16..20].copy_from_slice(&(record.len() as u32).to_le_bytes());
@@ -166,10 +167,8 @@ impl Journal {
         }
         let mut content = vec![0; usize::try_from(bytes).map_err(io::Error::other)?];
         file.read(0, &mut content)?;
-        let sectors: Vec<_> = content
-            .chunks_exact(SECTOR_BYTES)
-            .map(Sector::parse)
-            .collect();
+        let (sectors, _) = content.as_chunks::<SECTOR_BYTES>();
+        let sectors: Vec<_> = sectors.iter().map(Sector::parse).collect();
 
         let mut records = Vec::new();
         let mut rest = sectors.as_slice();

@@ -51,7 +51,7 @@ fn facts_of_version(state: &State, group: &DiskGroup, vm: Option<&Vm>) -> Vec<u8
         let volume = state.storage.volumes.get(&disk.id);
         (disk.id, disk.size.0, volume.map(|volume| volume.releases))
     });
-    postcard::to_stdvec(&(group.node, of_vm, Vec::from_iter(of_disks)))
+    postcard::to_vec(&(group.node, of_vm, Vec::from_iter(of_disks)))
         .expect("plain data always encodes into memory")
 }
 

@@ -21,7 +21,10 @@ pub const GUEST_PATH_BYTES_MAX: usize = 255;
 
 name_type!(
     /// Name of a document: lower-case letters, digits, `.`, `_` and `-`, at most 63.
-    DocumentName, "a document name", 63, |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '.' | '_' | '-')
+    DocumentName,
+    "a document name",
+    63,
+    |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '.' | '_' | '-')
 );
 
 impl DocumentName {

@@ -123,7 +123,7 @@ impl Manifest {
     /// Computes the image's id: the BLAKE3 hash of the manifest's encoding.
     pub fn id(&self) -> ImageId {
         let encoded =
-            postcard::to_stdvec(self).expect("a manifest is plain data, which always encodes");
+            postcard::to_vec(self).expect("a manifest is plain data, which always encodes");
         ImageId(*blake3::hash(&encoded).as_bytes())
     }
 }

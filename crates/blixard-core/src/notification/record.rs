@@ -15,7 +15,10 @@ use crate::{NodeId, UnixMs};
 
 name_type!(
     /// Name of a recipient of notifications: lower-case letters, digits and `-`, at most 63.
-    RecipientName, "a recipient name", 63, |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-'
+    RecipientName,
+    "a recipient name",
+    63,
+    |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-'
 );
 
 /// Kind of problem that a notification reports.

@@ -29,7 +29,10 @@ use crate::{
 
 name_type!(
     /// Name of a snapshot: lower-case letters, digits, `.`, `_` and `-`, at most 63.
-    SnapshotName, "a snapshot name", 63, |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '.' | '_' | '-')
+    SnapshotName,
+    "a snapshot name",
+    63,
+    |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '.' | '_' | '-')
 );
 
 /// Targets for backups, and the points of all VMs.

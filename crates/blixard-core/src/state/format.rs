@@ -206,7 +206,7 @@ impl Command {
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = vec![format_of(self.change.level())];
         if bytes == [POSTCARD] {
-            return postcard::to_extend(self, bytes).expect(ALWAYS_ENCODES);
+            return with_postcard(bytes, self);
         }
         bytes.extend(to_json(self));
         bytes
@@ -266,13 +266,13 @@ impl State {
     /// digest.
     pub fn digest(&self) -> [u8; 32] {
         let mut bytes = self.without_sections();
-        let history = postcard::to_stdvec(&self.history).expect(ALWAYS_ENCODES);
+        let history = postcard::to_vec(&self.history).expect(ALWAYS_ENCODES);
         bytes.truncate(bytes.len() - history.len());
         *blake3::hash(&self.with_sections(bytes)).as_bytes()
     }
 
     fn without_sections(&self) -> Vec<u8> {
-        postcard::to_extend(self, vec![state_format_of(self.level)]).expect(ALWAYS_ENCODES)
+        with_postcard(vec![state_format_of(self.level)], self)
     }
 
     fn with_sections(&self, bytes: Vec<u8>) -> Vec<u8> {
@@ -289,7 +289,7 @@ impl State {
             );
             return bytes;
         }
-        postcard::to_extend(&sections, bytes).expect(ALWAYS_ENCODES)
+        with_postcard(bytes, &sections)
     }
 }
 
@@ -331,6 +331,12 @@ fn split_format(bytes: &[u8], known: u8) -> Result<(u8, &[u8]), DecodeError> {
 }
 
 /// Decodes a value, and rejects bytes that follow it.
+/// Appends a value in postcard to the bytes.
+fn with_postcard(mut bytes: Vec<u8>, value: &impl Serialize) -> Vec<u8> {
+    postcard::to_extend(value, &mut bytes).expect(ALWAYS_ENCODES);
+    bytes
+}
+
 fn from_postcard<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, DecodeError> {
     let (value, rest) = postcard::take_from_bytes(bytes)
         .map_err(|error| DecodeError::Damaged(error.to_string()))?;

@@ -27,7 +27,9 @@ use crate::{ImageId, ImageName, NodeId, UnixMs, VmId};
 name_in_project_type!(
     /// Name of a VM, which is also its guest's host name: lower-case letters, digits and `-`, at most 63. A dot and its
     /// project may follow.
-    VmName, "a vm name", 63
+    VmName,
+    "a vm name",
+    63
 );
 
 /// Transport protocol of a published port.

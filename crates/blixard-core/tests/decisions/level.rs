@@ -165,7 +165,7 @@ fn commands_of_newer_releases_are_not_read_in_part() {
         );
     }
     let old_kind = decode(r#"{"remove_node":{"node":2,"force":false}}"#);
-    let new_kind = Command::decode(&postcard::to_extend(&raise(), vec![1]).unwrap());
+    let new_kind = Command::decode(&postcard::to_vec(&(1_u8, raise())).unwrap());
     for in_wrong_format in [old_kind, new_kind] {
         assert!(
             matches!(in_wrong_format, Err(DecodeError::Damaged(_))),

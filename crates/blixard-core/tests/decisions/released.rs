@@ -19,7 +19,7 @@ use crate::generator::{by_node, steps, upgraded_prelude};
 const LOGS_SEARCHED: usize = 400;
 
 fn line(command: &Command, outcome: &Outcome, state: &State) -> String {
-    let result = postcard::to_stdvec(&(outcome, state.encode(), state.digest())).unwrap();
+    let result = postcard::to_vec(&(outcome, state.encode(), state.digest())).unwrap();
     format!(
         "{} {}",
         HEXLOWER.encode(&command.encode()),

@@ -4,7 +4,7 @@
 
 use std::cell::Cell;
 
-use xml::reader::{ParserConfig2, XmlEvent};
+use xml::reader::{ParserConfig, XmlEvent};
 
 /// Limits far above those of real descriptions.
 const ELEMENTS_MAX: usize = 20_000;
@@ -101,7 +101,7 @@ pub(super) fn parse(text: &str) -> Result<Element, String> {
         .strip_prefix("<?xml ")
         .and_then(|rest| rest.split_once("?>"))
         .map_or(text, |(_, body)| body);
-    let config = ParserConfig2::new()
+    let config = ParserConfig::new()
         .max_attributes(ATTRIBUTES_MAX)
         .trim_whitespace(true)
         .cdata_to_characters(true);

@@ -100,7 +100,7 @@ pub(crate) async fn run_members(
 
 async fn join(transport: &Transport, ticket: &Ticket, node: &Node) -> anyhow::Result<()> {
     // These are the fields of the request of the protocol `blixard/join/1`. Its answer begins with 0 for an admission.
-    let request = postcard::to_stdvec(&(
+    let request = postcard::to_vec(&(
         ticket.cluster,
         node,
         transport.incarnation(),

@@ -449,7 +449,7 @@ async fn serve(
             seen: address_of_peer(&connection),
             generation: raft.generation(),
         };
-        let reply = postcard::to_stdvec(&reply).context("encode the answer")?;
+        let reply = postcard::to_vec(&reply).context("encode the answer")?;
         send.write_all(&reply).await.context("send the answer")?;
         send.finish().context("end the answer")?;
         // The caller closes the connection when it has read the response.
@@ -504,7 +504,7 @@ pub(crate) async fn send_request(
         // The connection is authenticated by key: it fails if an endpoint with another key responds at these addresses.
         let connection = transport.connect(peer.endpoint, Protocol::Join).await?;
         let (mut send, mut recv) = connection.open_bi().await.context("open stream")?;
-        let message = postcard::to_stdvec(request).context("encode the request")?;
+        let message = postcard::to_vec(request).context("encode the request")?;
         send.write_all(&message).await.context("send the request")?;
         send.finish().context("end the request")?;
         let answer = recv
@@ -693,7 +693,7 @@ mod tests {
         caller.learn(&member.address());
         let connection = caller.connect(member.id(), Protocol::Join).await.unwrap();
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
-        send.write_all(&postcard::to_stdvec(&request).unwrap())
+        send.write_all(&postcard::to_vec(&request).unwrap())
             .await
             .unwrap();
         send.finish().unwrap();

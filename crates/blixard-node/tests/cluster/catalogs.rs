@@ -359,8 +359,7 @@ async fn sent_to_unknown_client(node: &Node, secret: [u8; 32], blob: BlobHash) -
         .ok()
         .filter(|answer| answer == &[1])?;
     let (mut send, mut recv) = connection.open_bi().await.unwrap();
-    let request =
-        postcard::to_extend(&GetRequest::blob(Hash::from_bytes(blob.0)), vec![GET]).unwrap();
+    let request = postcard::to_vec(&(GET, GetRequest::blob(Hash::from_bytes(blob.0)))).unwrap();
     send.write_all(&request).await.unwrap();
     send.finish().unwrap();
     let mut answer = Vec::new();

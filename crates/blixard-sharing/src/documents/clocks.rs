@@ -126,7 +126,7 @@ impl Documents {
         let _lock = self.inner.writing.lock().await;
         let all = self.signed_entries(space).await?;
         // If the host fails during the next steps, the entries are restored from this file.
-        write_private(&self.backup_path(space), &postcard::to_stdvec(&all)?)?;
+        write_private(&self.backup_path(space), &postcard::to_vec(&all)?)?;
 
         // The store never replaces an entry with an older one. So the document is dropped and opened again without
         // entries.

@@ -37,8 +37,8 @@ pub(super) fn sums(entries: &[SignedEntry]) -> Sums {
 
 /// Compares the checksum of one bucket at two nodes. A list that is too short for the bucket equals nothing.
 pub(super) fn is_equal(bucket: usize, one: &Sums, other: &Sums) -> bool {
-    let one = one.chunks_exact(SUM_BYTES).nth(bucket);
-    let other = other.chunks_exact(SUM_BYTES).nth(bucket);
+    let one = one.as_chunks::<SUM_BYTES>().0.get(bucket);
+    let other = other.as_chunks::<SUM_BYTES>().0.get(bucket);
     one.is_some() && one == other
 }
 

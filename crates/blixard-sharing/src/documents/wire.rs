@@ -138,7 +138,7 @@ impl Request {
 
     /// Encodes the head of the request.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("plain data always encodes into memory")
+        postcard::to_vec(self).expect("plain data always encodes into memory")
     }
 }
 
@@ -158,6 +158,6 @@ impl DocumentResponse {
 
     /// Encodes the answer.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("plain data always encodes into memory")
+        postcard::to_vec(self).expect("plain data always encodes into memory")
     }
 }

@@ -159,7 +159,7 @@ impl Listing {
     pub fn encode(&self) -> Result<Vec<u8>, ListingError> {
         self.check()?;
         let bytes =
-            postcard::to_extend(self, vec![FORMAT]).expect("plain data always encodes into memory");
+            postcard::to_vec(&(FORMAT, self)).expect("plain data always encodes into memory");
         if bytes.len() > LISTING_BYTES_MAX {
             Err(ListingError::TooLong)
         } else {
@@ -306,7 +306,7 @@ mod tests {
 
     fn refused(listing: &Listing) -> ListingError {
         // `decode` must refuse the same listings as `encode`, because an attacker can write one without `encode`.
-        let forged = postcard::to_extend(listing, vec![FORMAT]).unwrap();
+        let forged = postcard::to_vec(&(FORMAT, listing)).unwrap();
         let refusal = Listing::decode(&forged).unwrap_err();
         assert_eq!(listing.encode().unwrap_err(), refusal);
         refusal
@@ -494,8 +494,7 @@ mod tests {
             (0..ENTRIES_MAX).map(|number| entry(format!("{number:06}").as_bytes(), Kind::File(0)));
         assert_eq!(refused(&folder(many)), ListingError::TooLong);
         // `decode` refuses the number before it reads any entry: this listing has none.
-        let endless =
-            postcard::to_extend(&(b"stuff".to_vec(), ENTRIES_MAX + 1), vec![FORMAT]).unwrap();
+        let endless = postcard::to_vec(&(FORMAT, b"stuff".to_vec(), ENTRIES_MAX + 1)).unwrap();
         assert_eq!(Listing::decode(&endless), Err(ListingError::TooLong));
     }
 

@@ -44,6 +44,6 @@ impl Request {
 
     /// Encodes the request.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("plain data always encodes into memory")
+        postcard::to_vec(self).expect("plain data always encodes into memory")
     }
 }

@@ -133,7 +133,7 @@ pub(super) async fn write(
     stream: &mut (impl AsyncWrite + Unpin),
     message: &impl Serialize,
 ) -> anyhow::Result<()> {
-    let message = postcard::to_stdvec(message).context("encode a message to another member")?;
+    let message = postcard::to_vec(message).context("encode a message to another member")?;
     stream
         .write_u16(u16::try_from(message.len()).context("encode a message to another member")?)
         .await?;
@@ -247,7 +247,7 @@ mod tests {
             let request = Request::Carry {
                 route: keys(numbers),
             };
-            Request::decode(&postcard::to_stdvec(&request).unwrap())
+            Request::decode(&postcard::to_vec(&request).unwrap())
                 .map(drop)
                 .map_err(|error| error.to_string())
         };

@@ -1,6 +1,6 @@
 //! An HTTP proxy on loopback, in this process, through which the endpoint connects to its relays.
 //!
-//! It works around a problem with unreachable relays. iroh (1.4.1) puts packets for a relay into a short queue. While
+//! It works around a problem with unreachable relays. iroh (1.7) puts packets for a relay into a short queue. While
 //! that queue is full, iroh sends through no other relay either. iroh empties the queue every few seconds while it
 //! dials the relay, but not between two dials. It dials a host that is down nearly all the time. But when only the
 //! relay's process has ended, the host refuses each connection at once, and iroh is hardly ever dialling. So the

@@ -14,7 +14,6 @@ use blixard_runtime::tasks;
 use http_body_util::Empty;
 use iroh_relay::KeyCache;
 use iroh_relay::defaults::DEFAULT_RELAY_QUIC_PORT;
-use iroh_relay::http::RELAY_PROBE_PATH;
 use iroh_relay::server::http_server::{BytesBody, Handlers, RelayService, TlsConfig};
 use iroh_relay::server::{
     Access, AccessControl, ClientRequest, ConnectionId, DEFAULT_CERT_RELOAD_INTERVAL, QuicConfig,
@@ -231,7 +230,7 @@ pub async fn serve(ports: Vec<RelayPort>, access: AccessList) {
         response.body(nothing).map_err(Into::into)
     };
     // Endpoints use this request to measure how fast relays answer.
-    handlers.insert((http::Method::GET, RELAY_PROBE_PATH), Box::new(answer));
+    handlers.insert((http::Method::GET, "/ping"), Box::new(answer));
     let relay_access = Arc::new(RelayAccess {
         access,
         peers: Mutex::default(),

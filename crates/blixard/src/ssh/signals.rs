@@ -24,7 +24,7 @@ pub(crate) struct Signals {
 impl Signals {
     /// Catches these signals from now on.
     pub(crate) fn listen() -> anyhow::Result<Self> {
-        let hangup = Some(Signal::SIGHUP).filter(|_| !runs_under_nohup());
+        let hangup = (!runs_under_nohup()).then_some(Signal::SIGHUP);
         let mut received = SelectAll::new();
         for kind in [Signal::SIGINT, Signal::SIGTERM, Signal::SIGQUIT]
             .into_iter()

@@ -92,7 +92,7 @@ fn full_disk_stops_only_its_own_node_with_a_clear_error() {
     let large = cluster.env.path("large.raw");
     let mut content = vec![0; 64 << 20];
     // Zeros and known content would take no space.
-    for (at, number) in content.chunks_exact_mut(8).enumerate() {
+    for (at, number) in content.as_chunks_mut::<8>().0.iter_mut().enumerate() {
         number.copy_from_slice(
             &(at as u64)
                 .wrapping_mul(0x9e37_79b9_7f4a_7c15)

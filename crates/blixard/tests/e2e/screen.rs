@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-use des::cipher::{BlockEncrypt, KeyInit};
+use des::cipher::{BlockCipherEncrypt, KeyInit};
 
 use crate::access::{Listening, free_tcp_port};
 use crate::cluster::{Cluster, Plan};
@@ -43,9 +43,9 @@ fn screen_width(port: u16, password: &str) -> Option<u16> {
     let cipher =
         des::Des::new_from_slice(&password.bytes().map(u8::reverse_bits).collect::<Vec<_>>())
             .unwrap();
-    challenge
-        .chunks_mut(8)
-        .for_each(|block| cipher.encrypt_block(block.into()));
+    for block in challenge.as_chunks_mut::<8>().0 {
+        cipher.encrypt_block(block.into());
+    }
     viewer.write_all(&challenge).unwrap();
     (read(&mut viewer) == [0; 4]).then(|| {
         viewer.write_all(&[1]).unwrap();

@@ -208,6 +208,13 @@ fn any_text_is_exported_so_that_it_is_read_back() {
 }
 
 #[test]
+fn numbers_and_switches_may_be_quoted() {
+    let quoted = vms("vms:\n- {name: a, image: i, cpus: \"2\", replicas: '1', ha: \"true\"}\n");
+    let plain = vms("vms:\n- {name: a, image: i, cpus: 2, replicas: 1, ha: true}\n");
+    assert_eq!(quoted, plain);
+}
+
+#[test]
 fn aliases_cannot_multiply_a_file() {
     let keys = format!("[{}]", vec!["k"; 3000].join(","));
     let vms: String = (0..3000)

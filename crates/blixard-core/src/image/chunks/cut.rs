@@ -105,11 +105,11 @@ impl Chunker {
             let block = std::mem::take(&mut self.block);
             self.take(&block);
         }
-        let mut blocks = bytes.chunks_exact(BLOCK_BYTES);
-        for block in &mut blocks {
+        let (blocks, rest) = bytes.as_chunks::<BLOCK_BYTES>();
+        for block in blocks {
             self.take(block);
         }
-        self.block.extend_from_slice(blocks.remainder());
+        self.block.extend_from_slice(rest);
     }
 
     /// Returns the number of chunks so far.

@@ -104,7 +104,7 @@ impl WriteLog {
     }
 
     fn accept(&self, listener: &UnixListener) {
-        for connection in 0.. {
+        for connection in 0..u64::MAX {
             match listener.accept() {
                 // The node learns of a failure from the end of its connection.
                 Ok((socket, _)) => drop(self.begin(connection, socket)),

@@ -77,7 +77,7 @@ async fn entries_in_a_backup_are_restored_after_a_crash() {
     let space = a.documents.space(&config()).await.unwrap();
     let all = a.documents.signed_entries(&space).await.unwrap();
     let backup_path = a.documents.backup_path(&space);
-    write_private(&backup_path, &postcard::to_stdvec(&all).unwrap()).unwrap();
+    write_private(&backup_path, &postcard::to_vec(&all).unwrap()).unwrap();
     inner.store.close(space.id).await.unwrap();
     inner.store.drop_replica(space.id).await.unwrap();
     inner.store.flush_store().await.unwrap();

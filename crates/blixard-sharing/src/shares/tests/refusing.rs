@@ -288,14 +288,14 @@ fn forged(entries: Vec<Entry>, content: &[u8]) -> Vec<u8> {
         hash,
         bytes: content.len() as u64,
     });
-    postcard::to_extend(
-        &Listing {
+    postcard::to_vec(&(
+        1_u8,
+        Listing {
             name: b"stuff".to_vec(),
             entries,
             content,
         },
-        vec![1],
-    )
+    ))
     .unwrap()
 }
 
@@ -346,7 +346,7 @@ async fn nothing_is_written_outside_of_the_target() {
         name: b"../outside".to_vec(),
         ..Listing::decode(&forged(vec![entry(b"", Kind::File(5))], content)).unwrap()
     };
-    let named = postcard::to_extend(&named, vec![1]).unwrap();
+    let named = postcard::to_vec(&(1_u8, named)).unwrap();
     let ticket = sharer.share_unchecked(100, &named, content).await;
     assert!(matches!(
         fetcher.fetch(&ticket, "here", true).await,

@@ -11,7 +11,7 @@ use blixard_api::{Client, ClientError, FaultKind};
 use blixard_core::{VmName, VmPhase};
 use blixard_transport::tunnel::{Socket, Stream};
 use des::Des;
-use des::cipher::{BlockEncrypt, KeyInit};
+use des::cipher::{BlockCipherEncrypt, KeyInit};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::timeout;
 
@@ -111,7 +111,7 @@ fn new_password() -> anyhow::Result<Password> {
 fn response(password: Password, mut challenge: [u8; 16]) -> [u8; 16] {
     // All viewers reverse the bits of each byte, although the RFC does not say so.
     let cipher = Des::new(&password.map(u8::reverse_bits).into());
-    for block in challenge.chunks_mut(8) {
+    for block in challenge.as_chunks_mut::<8>().0 {
         cipher.encrypt_block(block.into());
     }
     challenge
