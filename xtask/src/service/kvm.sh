@@ -106,7 +106,8 @@ join_without_root() {
     must_not grep '^failure\|has no TPM' output
 
     install -o ada "$settings" /home/ada/blixard.toml
-    as_ada "$copy" node --config blixard.toml --data-dir $second --bind 127.0.0.1:7002 \
+    # shellcheck disable=SC2016 # The inner shell expands it.
+    as_ada sh -c 'echo $$ >second.pid; exec "$@"' sh "$copy" node --config blixard.toml --data-dir $second --bind 127.0.0.1:7002 \
         --join "$(blixard cluster token create)" >second.log 2>&1 &
     eventually prints '^2 .*, KVM' cluster status
 }
@@ -206,6 +207,33 @@ suspend_and_fail_over() {
     run blixard vm delete web --yes
 }
 
+lose_no_flushed_write() {
+    step "with --rpo 0, the guest of a lost host comes back with each flushed write"
+    as_ada "$copy" node --config blixard.toml --data-dir witness --bind 127.0.0.1:7003 --witness \
+        --join "$(blixard cluster token create)" >witness.log 2>&1 &
+    run blixard vm create web --image linux --memory 256M --disk 16M --node 2
+    in_guest true
+    run blixard vm set web --unset node --ha --rpo 0
+    eventually prints 'node 1: in sync, flushes wait' vm status web
+    must [ "$(field "it['live']['accelerator']" vm status web)" = kvm ]
+
+    # shellcheck disable=SC2016 # The guest's shell expands it.
+    blixard vm exec web 'count=0; while printf "%511d\n" $((count + 1)) |
+        dd of=/dev/vda bs=512 seek=$count iflag=fullblock conv=fsync 2>/dev/null; do
+        count=$((count + 1)); echo $count; done' >reported 2>&1 &
+    eventually grep -qx 20 reported
+    eventually prints 'node 1: in sync, flushes wait' vm status web
+    guest=$(qemu_of web)
+    must kill -KILL "$(cat /home/ada/second.pid)" "$(cut -d ' ' -f 4 "/proc/$guest/stat")" "$guest"
+
+    eventually prints 'restarts on node 1 with every flushed write' events
+    eventually sh -c 'blixard vm status web | grep "^state  *running"'
+    # shellcheck disable=SC2016 # The guest's awk reads it.
+    in_guest 'head -c 1M /dev/vda | awk "\$1 + 0 != NR { exit } { last = NR } END { print last + 0 }"'
+    must [ "$(tail -n 1 output)" -ge "$(grep -cx '[0-9]*' reported)" ]
+    run blixard vm delete web --yes
+}
+
 purge() {
     step "a purge takes back the package's rules, and no others"
     run dpkg --purge blixard
@@ -225,6 +253,7 @@ boot_a_microvm
 boot_a_pc
 grow_and_move
 suspend_and_fail_over
+lose_no_flushed_write
 purge
 step "passed"
 systemctl poweroff --force
