@@ -156,6 +156,9 @@ impl Transport {
         let mut net_report = NetReportConfig::default();
         net_report.captive_portal_check = false;
         let mut builder = Endpoint::builder(presets::Minimal)
+            // With iroh's post-quantum key exchange, the protocol's name would no longer fit into the first packet.
+            // `serving.rs` chooses the threads and the settings of a connection by that packet.
+            .crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
             .secret_key(config.key.inner().clone())
             .clear_ip_transports()
             // `mapping.rs` asks routers for a port instead.
