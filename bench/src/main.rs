@@ -67,6 +67,8 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 use uplink::UplinkCases;
+#[cfg(test)]
+use workspace_hack as _; // Cargo would otherwise report this dependency as unused.
 use xtask::cluster::{self, Profile};
 use xtask::interrupt::Interrupt;
 use xtask::{guest, setup, workspace_root};

@@ -12,14 +12,14 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Runs an example, which has to succeed, and returns its output.
 async fn run(name: &str) -> String {
-    // Cargo puts this test into `deps/`, and examples into the folder beside that.
-    let program = std::env::current_exe()
-        .unwrap()
+    // Cargo puts the examples into the folder of the profile, and this test somewhere below that.
+    let test = std::env::current_exe().unwrap();
+    let mut places = test
         .ancestors()
-        .nth(2)
-        .unwrap()
-        .join("examples")
-        .join(name);
+        .map(|folder| folder.join("examples").join(name));
+    let program = places
+        .find(|path| path.is_file())
+        .expect("cargo has not built the example");
     let ran = timeout(TIMEOUT, Command::new(&program).kill_on_drop(true).output()).await;
     let output = ran.expect("the example did not end in time");
     let output = output.unwrap_or_else(|error| panic!("start {}: {error}", program.display()));

@@ -12,14 +12,15 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[tokio::test]
 async fn a_client_connects_with_a_ticket() {
-    // Cargo puts this test into `deps/`, and examples into the folder beside that.
-    let examples = std::env::current_exe()
-        .unwrap()
+    // Cargo puts the examples into the folder of the profile, and this test somewhere below that.
+    let test = std::env::current_exe().unwrap();
+    let mut places = test
         .ancestors()
-        .nth(2)
-        .unwrap()
-        .join("examples");
-    let mut example = Command::new(examples.join("connect_with_ticket"));
+        .map(|folder| folder.join("examples/connect_with_ticket"));
+    let program = places
+        .find(|path| path.is_file())
+        .expect("cargo has not built the example");
+    let mut example = Command::new(program);
     let output = timeout(TIMEOUT, example.kill_on_drop(true).output())
         .await
         .expect("it did not end in time")

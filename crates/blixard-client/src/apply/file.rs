@@ -456,7 +456,7 @@ pub(super) fn options_for(text: &str) -> serde_saphyr::Options {
     let alias_values_max = (ALIAS_VALUES_MIN + ALIAS_VALUES_PER_BYTE * text.len()).min(VALUES_MAX);
     serde_saphyr::options! {
         with_snippet: false,
-        // Templates often quote each value, as in `cpus: "2"`.
+        // Templates often quote each value, as in `vcpus: "2"`.
         coerce_quoted_scalars: true,
         budget: serde_saphyr::budget! {
             max_nodes: VALUES_MAX,

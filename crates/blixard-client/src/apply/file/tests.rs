@@ -209,8 +209,8 @@ fn any_text_is_exported_so_that_it_is_read_back() {
 
 #[test]
 fn numbers_and_switches_may_be_quoted() {
-    let quoted = vms("vms:\n- {name: a, image: i, cpus: \"2\", replicas: '1', ha: \"true\"}\n");
-    let plain = vms("vms:\n- {name: a, image: i, cpus: 2, replicas: 1, ha: true}\n");
+    let quoted = vms("vms:\n- {name: a, image: i, vcpus: \"2\", replicas: '1', ha: \"true\"}\n");
+    let plain = vms("vms:\n- {name: a, image: i, vcpus: 2, replicas: 1, ha: true}\n");
     assert_eq!(quoted, plain);
 }
 
