@@ -251,7 +251,7 @@ edit 'name  = "plain"' 'name = "renamed"\n  ha = true\n  rpo = "0"'
 tofu_exits 0 apply -auto-approve
 says '0 added, 7 changed, 0 destroyed'
 plan_is_empty
-blixard vm show renamed | grep -q 'RPO 0s'
+blixard vm show renamed | grep -q '^RPO  *0s'
 same "$(names vm) $(vm_field full id) $(vm_field full vcpus)" "full renamed $full 1"
 blixard project show lab -o json | grep -q '"vms": 6'
 blixard policy list | grep -q '^prod .*hourly:12'

@@ -229,7 +229,7 @@ lose_no_flushed_write() {
     eventually prints 'restarts on node 1 with every flushed write' events
     eventually sh -c 'blixard vm status web | grep "^state  *running"'
     # shellcheck disable=SC2016 # The guest's awk reads it.
-    in_guest 'head -c 1M /dev/vda | awk "\$1 + 0 != NR { exit } { last = NR } END { print last + 0 }"'
+    in_guest 'head -c 1048576 /dev/vda | awk "\$1 + 0 != NR { exit } { last = NR } END { print last + 0 }"'
     must [ "$(tail -n 1 output)" -ge "$(grep -cx '[0-9]*' reported)" ]
     run blixard vm delete web --yes
 }
