@@ -277,6 +277,11 @@ pub(super) const CHECKS: &[Step] = &[
         advice: "run `cargo xtask power`; it shows the moment of each cut, and the logs of the nodes",
     },
     Step {
+        name: "power-lossless",
+        run: |_| scenarios::power_lossless(),
+        advice: "the output shows the round that fails, and the logs of the nodes",
+    },
+    Step {
         name: "fuzz",
         run: |_| {
             fuzz::run(&fuzz::Request {

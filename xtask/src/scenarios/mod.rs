@@ -134,11 +134,20 @@ pub(crate) fn pool_faults() -> Result<()> {
 
 /// Tests replicas, a failover and restores on a host that loses its power. That host is a VM.
 pub fn power() -> Result<()> {
+    with_power_cuts("power", include_str!("power.sh"))
+}
+
+/// Cuts the power of the hosts of a VM with `--rpo 0`.
+pub(crate) fn power_lossless() -> Result<()> {
+    with_power_cuts("power-lossless", include_str!("power_lossless.sh"))
+}
+
+fn with_power_cuts(name: &str, steps: &str) -> Result<()> {
     prepare(setup::POWER)?;
     let paths = [&tiny_guest()?[..], &[("BUSYBOX", guest::busybox()?)]].concat();
     run(
-        "power",
-        &[DISKS, NODES, include_str!("power.sh")].concat(),
+        name,
+        &[DISKS, NODES, include_str!("power_host.sh"), steps].concat(),
         &paths,
     )
 }
