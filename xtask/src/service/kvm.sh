@@ -209,8 +209,10 @@ suspend_and_fail_over() {
 
 lose_no_flushed_write() {
     step "with --rpo 0, the guest of a lost host comes back with each flushed write"
-    as_ada "$copy" node --config blixard.toml --data-dir witness --bind 127.0.0.1:7003 --witness \
+    grep '^raft' "$settings" >/home/ada/witness.toml
+    as_ada "$copy" node --config witness.toml --data-dir witness --bind 127.0.0.1:7003 --witness \
         --join "$(blixard cluster token create)" >witness.log 2>&1 &
+    eventually sh -c 'cat witness.log; grep -q "is ready" witness.log'
     run blixard vm create web --image linux --memory 256M --disk 16M --node 2
     in_guest true
     run blixard vm set web --unset node --ha --rpo 0
