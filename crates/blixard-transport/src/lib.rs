@@ -155,10 +155,14 @@ impl Transport {
         let relays = Relays::open(config.uses_relays).await?;
         let mut net_report = NetReportConfig::default();
         net_report.captive_portal_check = false;
+        // `serving.rs` chooses the threads and the settings of a connection by the protocol's name in its first packet.
+        #[expect(
+            deprecated,
+            reason = "a post-quantum key does not fit into that packet"
+        )]
+        let crypto = rustls::crypto::ring::default_provider();
         let mut builder = Endpoint::builder(presets::Minimal)
-            // With iroh's post-quantum key exchange, the protocol's name would no longer fit into the first packet.
-            // `serving.rs` chooses the threads and the settings of a connection by that packet.
-            .crypto_provider(Arc::new(rustls::crypto::ring::default_provider()))
+            .crypto_provider(Arc::new(crypto))
             .secret_key(config.key.inner().clone())
             .clear_ip_transports()
             // `mapping.rs` asks routers for a port instead.
