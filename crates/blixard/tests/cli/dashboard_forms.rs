@@ -165,7 +165,9 @@ fn presets_and_pickers_make_what_the_shown_command_makes() {
     browser.sees("dialog code", "vm set clicked --vcpus 2 --addr");
     browser.select("preset", "lossless");
     browser.sees("dialog", "RPO 30s → 0s");
-    browser.submit();
+    browser.click("Save");
+    browser.sees("dialog", "The VM is changed");
+    browser.cancel();
     let lossless = definition_of(&cluster, "clicked");
     assert_eq!(lossless["rpo"], "0s");
     assert!(lossless["max_loss"].is_null(), "{lossless}");
