@@ -14,10 +14,10 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 async fn a_client_connects_with_a_ticket() {
     // Cargo puts the examples into the folder of the profile, and this test somewhere below that.
     let test = std::env::current_exe().unwrap();
-    let mut places = test
+    let mut paths = test
         .ancestors()
         .map(|folder| folder.join("examples/connect_with_ticket"));
-    let program = places
+    let program = paths
         .find(|path| path.is_file())
         .expect("cargo has not built the example");
     let mut example = Command::new(program);

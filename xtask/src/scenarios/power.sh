@@ -1,6 +1,30 @@
 # Cuts the power of a host while it writes a replica, takes over a VM, and restores a snapshot.
 : || { . prelude.sh; . disks.sh; . nodes.sh; . power_host.sh; } # Never runs: see .shellcheckrc.
 
+current=second
+# Prints the snapshot whose content both disks have. The other nodes may not have found the host again yet.
+content() {
+    soon export_disks >>export.log 2>&1
+    qemu-img convert disk.qcow2 disk.raw
+    qemu-img convert volume.qcow2 volume.raw
+    grep -lxF "$(cat disk.raw volume.raw | md5sum)" first.sums second.sums | cut -d . -f 1
+}
+choose_target() { if [ "$current" = first ]; then target=second; else target=first; fi; }
+# Checks that the disks have the earlier content or the target's, and the target's once the node has committed to it.
+check_content() {
+    found=$(content)
+    case $moment in
+    applied | replaced | confirmed) same "$found" "$target" ;;
+    *) [ "$found" = "$current" ] || same "$found" "$target" ;;
+    esac
+    echo "cut at $moment, between $current and $target: $found"
+    current=$found
+}
+fail_over_to() {
+    blixard vm failover db --yes >/dev/null
+    same "$(blixard vm status db -o json | field node)" "$1"
+}
+
 step "a replica has one instant of both disks after a power loss, and the confirmed one"
 journal='/data/vms/replicas/journals/*'
 for moment in partial ready ready applying applied confirmed; do

@@ -75,28 +75,6 @@ export_disks() {
     rm -f disk.qcow2 volume.qcow2
     blixard vm export-disk db disk.qcow2 && blixard vm export-disk db volume.qcow2 --volume data
 }
-# Prints the snapshot whose content both disks have. The other nodes may not have found the host again yet.
-content() {
-    soon export_disks >>export.log 2>&1
-    qemu-img convert disk.qcow2 disk.raw
-    qemu-img convert volume.qcow2 volume.raw
-    grep -lxF "$(cat disk.raw volume.raw | md5sum)" first.sums second.sums | cut -d . -f 1
-}
-choose_target() { if [ "$current" = first ]; then target=second; else target=first; fi; }
-# Checks that the disks have the earlier content or the target's, and the target's once the node has committed to it.
-check_content() {
-    found=$(content)
-    case $moment in
-    applied | replaced | confirmed) same "$found" "$target" ;;
-    *) [ "$found" = "$current" ] || same "$found" "$target" ;;
-    esac
-    echo "cut at $moment, between $current and $target: $found"
-    current=$found
-}
-fail_over_to() {
-    blixard vm failover db --yes >/dev/null
-    same "$(blixard vm status db -o json | field node)" "$1"
-}
 
 ip tuntap add host0 mode tap
 ip address add 10.9.0.1/24 dev host0
@@ -112,7 +90,6 @@ blixard vm exec db 'load-volumes; until [ -b /dev/sda ]; do sleep 1; done'
 write_snapshot first
 write_snapshot second
 blixard vm stop db --force
-current=second
 build_host
 power_on
 blixard vm set db --replicas 1 --unset node
