@@ -203,7 +203,7 @@ mod tests {
         }
         check_names(&existing).unwrap();
 
-        existing.retain(|test| test.name != "pools::works");
+        existing.retain(|test| !test.name.starts_with("pools::"));
         let error = check_names(&existing).unwrap_err().to_string();
         assert!(error.contains("`pools::`"), "{error}");
     }
