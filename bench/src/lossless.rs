@@ -39,6 +39,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     for _ in 0..request.runs {
         set(&cluster, "--ha=off --replicas 0 --rpo 10s")?;
         cluster.wait_for("no replica", |cluster| check_replicas(cluster, 0))?;
+        guest_writes::set_cache(&cluster, "write through")?;
         latency[0].add(latency_ms(&cluster)?);
 
         set(&cluster, "--ha")?;
@@ -66,6 +67,7 @@ pub(super) fn run(request: &Request) -> Result<Results> {
     }
 
     let mut paced = sides.map(|side| LatencyRows::of(&format!("a write at a fixed rate, {side}")));
+    guest_writes::set_cache(&cluster, "write through")?;
     paced[1].add(paced_writes(&cluster, request.paced_time)?)?;
     set(&cluster, "--ha=off --replicas 0 --rpo 10s")?;
     paced[0].add(paced_writes(&cluster, request.paced_time)?)?;

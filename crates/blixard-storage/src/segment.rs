@@ -19,19 +19,18 @@ use blixard_hypervisor::{CHUNK_BYTES, Piece};
 
 /// Position of the first entry. The first segment of a stream gets its head after its entries, so the head has room.
 const ENTRIES_FROM: u64 = 256 << 10;
-const CHECKSUM_BYTES: usize = 8;
+const CHECKSUM_BYTES: usize = 4;
 /// No entry has this header.
 const END_MARK: [u8; HEADER_BYTES] = *b"end of a segment";
 /// Buffer in which short entries are joined. The content of a long one bypasses it.
 const BUFFER_BYTES: usize = 64 << 10;
 
+/// Returns the CRC-32 of an entry. It has to detect only a torn write, and costs much less CPU time than a hash.
 fn checksum(header: &[u8], content: &[u8]) -> [u8; CHECKSUM_BYTES] {
-    let mut checksum = [0; CHECKSUM_BYTES];
-    let mut hasher = blake3::Hasher::new();
-    // The content comes first, because BLAKE3 is fastest on input that begins at a multiple of its chunk size.
-    hasher.update(content).update(header);
-    hasher.finalize_xof().fill(&mut checksum);
-    checksum
+    let mut hasher = crc32fast::Hasher::new();
+    hasher.update(content);
+    hasher.update(header);
+    hasher.finalize().to_be_bytes()
 }
 
 /// Segment that is being written. It is deleted unless it is committed.
