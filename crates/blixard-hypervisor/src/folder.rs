@@ -48,7 +48,7 @@ pub(crate) const POINT_FILE: &str = "point";
 pub(crate) const POINT_SOCKET: &str = "point.sock";
 /// File with the id of the move that brings a guest into this folder, until that guest executes.
 pub(crate) const ARRIVAL_FILE: &str = "arrival";
-/// Empty file that exists while the guest may be being sent to another host.
+/// File that exists while the guest may be being sent to another host. It lists the disks that have no write cache there.
 pub(crate) const DEPARTURE_FILE: &str = "departure";
 /// Memory and devices of a suspended guest, and the record that makes them valid.
 pub(crate) const MEMORY_FILE: &str = "memory.img";

@@ -12,6 +12,7 @@ use crate::folder::{
     ARRIVAL_FILE, DEPARTURE_FILE, Folder, MACHINE_FILE, MEMORY_FILE, SAVED_FILE, SEED_FILE,
     read_record, remove_file, write_record,
 };
+use crate::qmp::drives::UncachedDisks;
 use crate::{Launch, Place};
 
 /// Progress of a guest that is being sent.
@@ -54,6 +55,8 @@ pub struct GuestDescription {
     pub(crate) machine: Value,
     /// The seed disk, compressed with zstd and in base64. The VM's definition may have changed since it was made.
     pub(crate) seed: Option<String>,
+    #[serde(default, skip_serializing_if = "UncachedDisks::is_empty")]
+    pub(crate) uncached: UncachedDisks,
 }
 
 /// Record of a guest whose memory is in [`MEMORY_FILE`].
@@ -65,7 +68,7 @@ pub(crate) struct SavedGuest {
 
 impl GuestDescription {
     /// Describes the last run in a folder.
-    pub(crate) fn read(folder: &Folder) -> io::Result<Self> {
+    pub(crate) fn read(folder: &Folder, uncached: UncachedDisks) -> io::Result<Self> {
         let launch = folder
             .launch()
             .map_err(io::Error::other)?
@@ -89,6 +92,7 @@ impl GuestDescription {
             disk_bytes: launch.disks.first().map(|disk| disk.bytes.unwrap_or(0)),
             machine: read_record(&folder.path().join(MACHINE_FILE))?.unwrap_or_default(),
             seed,
+            uncached,
         })
     }
 
@@ -125,10 +129,10 @@ impl GuestDescription {
 
 impl SavedGuest {
     /// Records that the memory in a folder is complete.
-    pub(crate) fn write(folder: &Folder, epoch: u64) -> io::Result<()> {
+    pub(crate) fn write(folder: &Folder, epoch: u64, uncached: UncachedDisks) -> io::Result<()> {
         let guest = GuestDescription {
             since_ms: None,
-            ..GuestDescription::read(folder)?
+            ..GuestDescription::read(folder, uncached)?
         };
         write_record(&folder.path().join(SAVED_FILE), &Self { epoch, guest })
     }

@@ -40,7 +40,7 @@ impl Migrator for FakeDriver {
             hardware,
             GuestDescription {
                 since_ms,
-                ..GuestDescription::read(&folder)?
+                ..GuestDescription::read(&folder, Default::default())?
             },
         ))
     }

@@ -18,6 +18,8 @@ const REGULAR_REBOOT: &str = "reboot: ";
 const TRACE_BYTES_MAX: usize = 32 << 10;
 /// Beginning of the last line of a container's init, if the workload or a step before it has failed.
 const INIT_FAILURE: &str = "blixard-init: failed: ";
+/// Rest of that line after init has killed the workload in a stop.
+const WORKLOAD_KILLED: &str = "the workload did not stop in time";
 /// Maximum console output after that line. More output shows that the line was only quoted. The kernel adds a line or
 /// two at its power-off.
 const AFTER_INIT_BYTES_MAX: usize = 512;
@@ -221,6 +223,11 @@ impl Health {
             .map(|at| at + CONFIRM_TIME)
             .filter(|at| *at > now)
             .min()
+    }
+
+    /// Returns true if the last line of a container's init says that a stop has killed the workload.
+    pub(super) fn has_killed_workload(&self) -> bool {
+        matches!(&self.init_failure, Some(failure) if failure.message == WORKLOAD_KILLED)
     }
 
     /// Returns the failure that has ended a run, if the exit reason alone does not show it.

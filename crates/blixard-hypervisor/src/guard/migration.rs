@@ -12,6 +12,7 @@ use super::stream::Writer;
 use crate::folder::{Folder, MEMORY_FILE, Origin};
 use crate::migration::SavedGuest;
 use crate::qmp::Monitor;
+use crate::qmp::drives::UncachedDisks;
 
 /// Longest pause of a guest whose node prepares the switchover.
 pub(crate) const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,6 +35,8 @@ pub(super) struct Migration {
     /// Writer of the memory file, while the guest is being suspended.
     saving: Option<Writer>,
     pub(super) is_saved: bool,
+    /// Disks without a write cache of the guest that is being suspended.
+    pub(super) uncached: UncachedDisks,
     /// Time at which the guard cancels a migration that still waits before its switchover.
     cancel_at: Option<Instant>,
     /// Time of the next query of the run state, while the hypervisor loads a guest.
@@ -54,6 +57,7 @@ impl Migration {
             is_loading,
             saving: None,
             is_saved: false,
+            uncached: UncachedDisks::default(),
             cancel_at: None,
             ask_at: None,
         }
@@ -128,7 +132,9 @@ impl Migration {
                     .take()?
                     .finish()
                     .and_then(|file| file.sync_all())
-                    .and_then(|()| SavedGuest::write(parts.folder, self.epoch));
+                    .and_then(|()| {
+                        SavedGuest::write(parts.folder, self.epoch, self.uncached.clone())
+                    });
                 if let Err(error) = saved {
                     self.discard(parts);
                     return Some(cannot_write(&error));

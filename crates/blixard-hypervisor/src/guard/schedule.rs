@@ -73,6 +73,20 @@ impl Schedule {
         }
     }
 
+    /// Returns the time from the first stop request to the deadline.
+    pub(super) fn time_given(&self) -> Option<Duration> {
+        let stop = self.stop.as_ref()?;
+        Some(stop.deadline.saturating_duration_since(stop.requested))
+    }
+
+    /// Returns the time until the deadline of the stop, or zero without a stop.
+    pub(super) fn time_left(&self, now: Instant) -> Duration {
+        match &self.stop {
+            Some(stop) => stop.deadline.saturating_duration_since(now),
+            None => Duration::ZERO,
+        }
+    }
+
     /// Records a kill request. A hypervisor that was told to quit still gets its time to close the disks.
     pub(super) fn kill(&mut self) {
         self.kill.get_or_insert(Kill::Requested);

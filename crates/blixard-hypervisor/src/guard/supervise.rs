@@ -270,6 +270,13 @@ impl<'a> Supervisor<'a> {
 
         match status {
             _ if self.migration.is_saved => ExitReason::Stopped,
+            Ok(_)
+                if self.health.has_killed_workload()
+                    && let Some(given) = self.schedule.time_given() =>
+            {
+                let timeout_ms = super::workload::time_of_workload(given).as_millis() as u64;
+                ExitReason::Forced { timeout_ms }
+            }
             Ok(status) if self.record.ready => {
                 self.schedule
                     .exit_reason(status, self.shutdown, stderr_text)
@@ -407,6 +414,7 @@ impl<'a> Supervisor<'a> {
                     let failure = self.migration.give_up(reason, parts);
                     self.record_unsuspended(failure);
                 }
+                Event::Uncached(disks) => self.migration.uncached = disks,
                 Event::Stopped(status) if self.migration.explains(&status, parts) => {
                     self.health.awaits_move(Instant::now())
                 }
@@ -549,7 +557,8 @@ impl<'a> Supervisor<'a> {
             match step {
                 Step::PressPowerButton => {
                     self.monitor.press_power_button();
-                    super::workload::request_stop(self.folder);
+                    let given = self.schedule.time_given().unwrap_or_default();
+                    super::workload::request_stop(self.folder, given, self.schedule.time_left(now));
                 }
                 Step::Quit => self.monitor.quit(),
                 Step::Resume if self.has_pause_monitor => self.lease.retry_write(),

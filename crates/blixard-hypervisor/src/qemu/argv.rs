@@ -18,6 +18,7 @@ use crate::launch::Launch;
 use crate::observed::Accelerator;
 use crate::qmp::Settling;
 use crate::qmp::block::BlockNode;
+use crate::qmp::drives::UncachedDisks;
 use crate::sessions::AGENT_CHARDEV;
 use crate::spec::{BaseDisk, DiskFormat, PortForward};
 use crate::tpm::TPM_FD;
@@ -53,6 +54,8 @@ pub(super) struct Backends<'a> {
     /// Those properties of this QEMU's virtio cards that depend on the host's kernel.
     pub(super) kernel_dependent: &'a [String],
     pub(super) origin: Origin,
+    /// Disks without a write cache, for a guest that continues.
+    pub(super) uncached: Option<&'a UncachedDisks>,
 }
 
 /// Command line of QEMU, with the files that it inherits.
@@ -479,6 +482,7 @@ mod tests {
                 uses_io_uring: is_recent_qemu,
                 allows_io_thread: is_recent_qemu,
                 origin: Origin::Boot,
+                uncached: None,
             },
         );
 

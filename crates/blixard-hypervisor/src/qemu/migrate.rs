@@ -1,6 +1,6 @@
 //! Sends and receives running guests, by QEMU's migration over a socket pair.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
@@ -15,12 +15,14 @@ use super::{QemuDriver, attached, cpu, mirror, uefi, usb};
 use crate::Accelerator;
 use crate::driver::step_failed;
 use crate::folder::{
-    ARRIVAL_FILE, DEPARTURE_FILE, Folder, SAVED_FILE, VARIABLES_FILE, remove_file,
+    ARRIVAL_FILE, DEPARTURE_FILE, Folder, SAVED_FILE, VARIABLES_FILE, read_record, remove_file,
+    write_record,
 };
 use crate::migration::{self, SavedGuest};
 use crate::observe::observe;
 use crate::qmp::Session;
 use crate::qmp::commands::{Getfd, QueryStatus};
+use crate::qmp::drives::{QueryBlock, UncachedDisks};
 use crate::qmp::migration::{
     AnnounceSelf, CalcDirtyRate, Migrate, MigrateCancel, MigrateContinue, MigrateIncoming,
     MigrationInfo, QueryDirtyRate, QueryMigrate, QueryVersion, STREAM_NAME, STREAM_URI,
@@ -120,6 +122,21 @@ fn await_other_than(monitor: &mut Session, statuses: &[&str]) -> io::Result<Migr
     }
 }
 
+fn uncached_disks(monitor: &mut Session) -> io::Result<UncachedDisks> {
+    monitor.execute(&QueryBlock {}).map(UncachedDisks::among)
+}
+
+/// Fails if the guest has turned off a write cache that the QEMU on the other host has on.
+fn check_write_caches(folder: &Folder, monitor: &mut Session) -> io::Result<()> {
+    let told: Option<UncachedDisks> = read_record(&folder.path().join(DEPARTURE_FILE))?;
+    if told.unwrap_or_default().includes(&uncached_disks(monitor)?) {
+        return Ok(());
+    }
+    Err(io::Error::other(
+        "the guest has turned off the write cache of a disk meanwhile: try again",
+    ))
+}
+
 fn machine_of(folder: &Folder) -> Result<Machine, GuestError> {
     Machine::read(folder)?.ok_or(GuestError::NeedsRestart(
         "an earlier release of Blixard has started its guest",
@@ -177,7 +194,8 @@ impl Migrator for QemuDriver {
         let machine = machine_of(&folder)?;
         attached::check_none(&machine)?;
         usb::check_no_host_devices(&folder, &machine)?;
-        let version = monitor(&folder)?.execute(&QueryVersion {})?;
+        let mut monitor = monitor(&folder)?;
+        let version = monitor.execute(&QueryVersion {})?;
         machine.check_writes_are_tracked(version.misses_emulated_writes())?;
 
         let mut hardware = RunHardware::default();
@@ -185,18 +203,19 @@ impl Migrator for QemuDriver {
         hardware.cpu_model = Some(cpu::model_in(&machine.cpu).to_owned());
         hardware.accelerator = machine.accelerator.to_string();
         hardware.machine_type = Some(machine.machine_type);
-        Ok((hardware, GuestDescription::read(&folder)?))
+        let uncached = uncached_disks(&mut monitor)?;
+        Ok((hardware, GuestDescription::read(&folder, uncached)?))
     }
 
     fn send(&self, vm: &str, guest: &GuestDescription) -> Result<UnixStream, GuestError> {
         self.with_guest(vm, |folder| {
-            if GuestDescription::read(folder)? != *guest {
+            if GuestDescription::read(folder, guest.uncached.clone())? != *guest {
                 return Err(
                     io::Error::other("the guest has restarted or changed meanwhile").into(),
                 );
             }
             mirror::end(folder)?;
-            File::create(folder.path().join(DEPARTURE_FILE))?;
+            write_record(&folder.path().join(DEPARTURE_FILE), &guest.uncached)?;
 
             let mut monitor = monitor(folder)?;
             monitor.execute(&SetCapabilities::new(true))?;
@@ -252,6 +271,7 @@ impl Migrator for QemuDriver {
             guard::request_hold(folder, true)?;
 
             let mut monitor = monitor(folder)?;
+            check_write_caches(folder, &mut monitor)?;
             let continued = monitor.execute(&MigrateContinue {
                 state: PRE_SWITCHOVER,
             });

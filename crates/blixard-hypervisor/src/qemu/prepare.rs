@@ -140,6 +140,7 @@ impl QemuDriver {
             uses_io_uring,
             allows_io_thread,
             origin,
+            uncached: earlier.map(|(guest, _)| &guest.uncached),
         };
         let command_line = argv::command_line(&machine, backends);
         let plan = Plan {

@@ -1,5 +1,7 @@
 //! Commands for the drives of a guest: their media and their limits.
 
+use std::collections::BTreeSet;
+
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
@@ -31,6 +33,51 @@ pub(crate) struct Medium {
     pub(crate) bps: u64,
     pub(crate) iops: u64,
     pub(crate) image: NodeImage,
+    cache: Cache,
+}
+
+#[derive(Deserialize)]
+struct Cache {
+    writeback: bool,
+}
+
+/// Disks whose write cache the guest has turned off. Such a guest sends no flushes, because it expects QEMU to flush
+/// each write. QEMU does not migrate that setting for virtio and SCSI disks, so the next QEMU needs it as an option.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct UncachedDisks {
+    pub(crate) has_own_disk: bool,
+    /// Ids of the devices of volumes.
+    pub(crate) volumes: BTreeSet<String>,
+}
+
+impl UncachedDisks {
+    pub(crate) fn among(drives: Vec<Drive>) -> Self {
+        let mut disks = Self::default();
+        for drive in drives {
+            let Some(medium) = drive.inserted else {
+                continue;
+            };
+            if medium.ro || medium.cache.writeback {
+                continue;
+            }
+            // The VM's own disk is the only writable device without an id, apart from the flash of the firmware.
+            if drive.qdev.starts_with("/machine/peripheral-anon/") {
+                disks.has_own_disk = true;
+            } else if !drive.qdev.starts_with('/') {
+                disks.volumes.insert(drive.qdev);
+            }
+        }
+        disks
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        !self.has_own_disk && self.volumes.is_empty()
+    }
+
+    pub(crate) fn includes(&self, other: &Self) -> bool {
+        (self.has_own_disk || !other.has_own_disk) && self.volumes.is_superset(&other.volumes)
+    }
 }
 
 /// Sets the I/O limits of a drive. All limited drives are in one throttle group, so they share the limits. 0 stands for

@@ -10,13 +10,14 @@ use super::commands::{
     Cont, Getfd, JobCancel, JobFinalize, QmpCapabilities, QueryStatus, Quit, Stop, SystemPowerdown,
     SystemWakeup,
 };
+use super::drives::{QueryBlock, UncachedDisks};
 use super::message::{Message, QemuEvent, Reply, Request, ShutdownCause};
 use super::migration::{
     Migrate, MigrateCancel, STREAM_NAME, STREAM_URI, SetCapabilities, SetParameters,
 };
 use super::settle::{Progress, Settling, Switch};
 
-/// Maximum length of a message. The answers to a guard's commands have a few hundred bytes.
+/// Maximum length of a message. The longest answer to a guard's commands has about 2 KiB for each disk.
 const MESSAGE_BYTES_MAX: usize = 256 * 1024;
 /// Maximum size of the queued commands for a hypervisor that does not read. Each has some 40 bytes, and a stop request
 /// repeats them without end.
@@ -31,6 +32,8 @@ const READY_ID: &str = "ready";
 const SETTLE_ID: &str = "settle";
 /// Id of the commands that save the guest.
 const SAVE_ID: &str = "save";
+/// Id of the query for the write caches of a guest that is being saved.
+const CACHES_ID: &str = "caches";
 /// Id of the query for the reason why the guest has stopped.
 const STATUS_ID: &str = "status";
 
@@ -58,6 +61,8 @@ pub(crate) enum Event {
     Migration(String),
     /// The hypervisor has refused a command of [`Monitor::save`], for this reason.
     NotSaved(String),
+    /// The guest that [`Monitor::save`] has paused uses these disks without a write cache.
+    Uncached(UncachedDisks),
     /// The copy of a disk in another pool is complete. The guest's writes wait for [`Monitor::end_mirror`].
     MirrorPending,
     /// The job of that copy has ended. After a failure, the guest is still on the old file.
@@ -164,14 +169,11 @@ impl Monitor {
         )?;
         let capabilities = Request::new(&SetCapabilities::new(false));
         let parameters = Request::new(&SetParameters::new(1));
-        for request in [
-            capabilities,
-            parameters,
-            Request::new(&Stop {}),
-            Request::new(&Migrate { uri: STREAM_URI }),
-        ] {
+        for request in [capabilities, parameters, Request::new(&Stop {})] {
             self.execute(&request.with_id(SAVE_ID));
         }
+        self.execute(&Request::new(&QueryBlock {}).with_id(CACHES_ID));
+        self.execute(&Request::new(&Migrate { uri: STREAM_URI }).with_id(SAVE_ID));
         Ok(())
     }
 
@@ -276,6 +278,10 @@ impl Monitor {
                 )),
             },
             SAVE_ID => reply.result.err().map(Event::NotSaved),
+            CACHES_ID => Some(match reply.answer::<QueryBlock>() {
+                Ok(drives) => Event::Uncached(UncachedDisks::among(drives)),
+                Err(error) => Event::NotSaved(error.to_string()),
+            }),
             SETTLE_ID => self
                 .continue_switch(reply.result.map(drop))
                 .map(Event::Settled),

@@ -5,6 +5,7 @@ use blixard_core::limits::CDS_MAX;
 
 use super::super::drives::{cd_device, cd_node, disk_node};
 use super::{Builder, IO_THREAD};
+use crate::qmp::drives::UncachedDisks;
 
 /// Ports of a SATA controller. Disks get additional controllers, because the machine's built-in controller has the CD
 /// drives.
@@ -37,6 +38,14 @@ impl Builder<'_> {
         properties
     }
 
+    /// Returns the property that keeps the write cache of a disk off, if its guest has turned the cache off.
+    fn cache_property(&self, is_uncached: impl FnOnce(&UncachedDisks) -> bool) -> &'static str {
+        if self.backends.uncached.is_some_and(is_uncached) {
+            return ",write-cache=off";
+        }
+        ""
+    }
+
     pub(super) fn own_disk(&mut self, index: usize, is_boot_disk: bool) {
         let name = disk_node(index);
         let disk = self.backends.launch.disks.get(index);
@@ -59,14 +68,15 @@ impl Builder<'_> {
             String::new()
         };
 
+        let cache = self.cache_property(|disks| disks.has_own_disk);
         match self.machine.disk_bus {
             DiskBus::Virtio => self.virtio(
                 "blk",
-                &format!(",drive={name}{boot}{}", self.parallel("num-queues")),
+                &format!(",drive={name}{boot}{cache}{}", self.parallel("num-queues")),
             ),
             DiskBus::Scsi => self.option(
                 "device",
-                format!("scsi-hd,drive={name},scsi-id=0,lun=0{boot}"),
+                format!("scsi-hd,drive={name},scsi-id=0,lun=0{boot}{cache}"),
             ),
             // No volume can have this serial number.
             _ => self.emulated_disk(&name, "DISK0", &boot),
@@ -112,7 +122,8 @@ impl Builder<'_> {
                 .volume(&volume.node(), &self.backends.volumes.join(&volume.id));
             self.blockdev(&node);
             if self.machine.disk_bus.is_virtio() {
-                self.option("device", volume.device().argument());
+                let cache = self.cache_property(|disks| disks.volumes.contains(&volume.node()));
+                self.option("device", volume.device().argument() + cache);
             } else {
                 self.emulated_disk(&volume.node(), &serial, "");
             }

@@ -50,6 +50,7 @@ impl PausedQemu {
                 firmware: None,
                 has_vhost: false,
                 kernel_dependent: &[],
+                uncached: None,
                 volumes: "".as_ref(),
                 has_open_timeout: false,
                 origin: Default::default(),

@@ -25,6 +25,12 @@ const WRITER: &str = "(n=0; while :; do for d in /dev/vda /dev/sda; do \
     n=$((n + 1)); echo $n >/tmp/count; done) </dev/null >/dev/null 2>&1 &\n:";
 /// Prints what the writer has not found on the disks, once it has gone on.
 const LOST_WRITES: &str = "for i in 1 2; do rm /tmp/count; until [ -e /tmp/count ]; do sleep 0.1; done; done; touch /tmp/lost; cat /tmp/lost";
+/// Turns off the write caches of both disks. The guest then sends no flushes.
+const TURN_OFF_CACHES: &str =
+    "echo 'write through' | tee /sys/block/vda/cache_type /sys/class/scsi_disk/*/cache_type";
+/// Asks both devices, and prints how many of them have no write cache.
+const UNCACHED_DISKS: &str = "echo 1 >/sys/block/sda/device/rescan; \
+    cat /sys/block/vda/cache_type /sys/class/scsi_disk/*/cache_type | grep -c 'write through'";
 
 impl Cluster {
     /// Starts the VM `web` on node 2, with a disk, a volume and a port on node 1. Its guest writes all the time.
@@ -119,6 +125,7 @@ fn a_guest_moves_between_nats_with_its_disks_connections_and_console() {
     web.run(&write("old"));
     cluster.line("vm snapshot create web first").succeeds();
     web.run(&write("new"));
+    web.run(TURN_OFF_CACHES);
 
     let plan = cluster
         .line("vm migrate web --to 3 --dry-run")
@@ -145,6 +152,7 @@ fn a_guest_moves_between_nats_with_its_disks_connections_and_console() {
         (3, boot.clone(), String::new())
     );
     assert!(echoes(&client));
+    assert_eq!(web.run(UNCACHED_DISKS), "2");
 
     cluster.line("vm suspend web").succeeds();
     assert!(
@@ -165,6 +173,7 @@ fn a_guest_moves_between_nats_with_its_disks_connections_and_console() {
         (3, boot.clone(), String::new())
     );
     assert!(echoes(&client));
+    assert_eq!(web.run(UNCACHED_DISKS), "2");
 
     assert_eq!(cluster.migrate("web --to 2 --cold")["mode"], "cold");
     web = Guest::open(&cluster, "web", 1);
