@@ -160,11 +160,12 @@ pub use vm::{
     Allow, Applies, BackupPolicy, BootDevice, BootMode, CardDefinition, CardModel, CdDrive,
     CloudInitReport, ContainerSettings, CpuModel, DefineVm, Definitions, Desired, Difference,
     DiskBus, DiskDefinition, Firmware, FirstBoot, GuestHalt, GuestReport, GuestSize, GuestSystem,
-    Hardware, Hours, ImageNeeds, LAZY_BYTES_MIN, LanAddress, Listeners, MacAddress, Mebibytes,
-    Network, Observed, OnHostShutdown, Outbound, Phase, Placement, PlacementRules, Policies,
-    Policy, PolicyChange, PolicySetting, Ports, Power, Protocol, Publication, PublishedPort,
-    Resize, RestartPolicy, Retention, Rpo, Schedule, Seed, SnapshotPolicy, Strategy, SystemUuid,
-    Vm, VmChange, VmDefinition, VmName, VmPhase, VolumeDefinition,
+    Hardware, HealthCheck, Hours, ImageNeeds, LAZY_BYTES_MIN, LanAddress, Listeners, MacAddress,
+    Mebibytes, Network, NetworkShare, Observed, OnHostShutdown, Outbound, Phase, Placement,
+    PlacementRules, Policies, Policy, PolicyChange, PolicySetting, Ports, Power, Protocol,
+    Publication, PublishedPort, Resize, RestartPolicy, Retention, Rpo, Schedule, Seed,
+    SnapshotPolicy, Strategy, SystemUuid, Vm, VmChange, VmDefinition, VmName, VmPhase,
+    VolumeDefinition,
 };
 
 #[doc(hidden)]

@@ -189,6 +189,10 @@ pub const CONFIG_FILES_MAX: usize = 32;
 pub const STOP_TIMEOUT_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 /// Time that a guest gets to shut down unless the user chooses another, in milliseconds, as on most hosts.
 pub const STOP_TIMEOUT_MS_DEFAULT: u64 = 30_000;
+/// Part of the time of a stop that the VM of a container keeps for itself, to flush its disks after it has killed the
+/// workload. With the default time, the workload so has Docker's 10 s.
+#[doc(hidden)]
+pub const CONTAINER_STOP_MARGIN_MS: u64 = 20_000;
 /// Length of the reason in a report on a vm, in bytes: a few lines of the hypervisor's output.
 pub const REASON_BYTES_MAX: usize = 1024;
 

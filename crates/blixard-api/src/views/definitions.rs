@@ -25,9 +25,12 @@ pub struct DefinitionView {
     pub definition: VmDefinition,
     /// BLAKE3 hash of the user data; `null` if the VM has none.
     pub user_data_hash: Option<BlobHash>,
-    /// BLAKE3 hash of the variables that the VM gives its container; missing if there are none.
+    /// BLAKE3 hash of the variables that the VM gives its container, and of the options of its shares; missing if there are none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub env_hash: Option<BlobHash>,
+    /// BLAKE3 hash of the inline files, which a viewer does not get either; missing if there are none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inline_files_hash: Option<BlobHash>,
     /// True if the VM is being deleted.
     pub deleting: bool,
 }
@@ -38,12 +41,14 @@ impl DefinitionView {
         let revision = definition.revision();
         let user_data_hash = definition.first_boot.user_data_hash();
         let env_hash = definition.container.env_hash();
+        let inline_files_hash = definition.first_boot.inline_files_hash();
         Self {
             id,
             revision,
             definition,
             user_data_hash,
             env_hash,
+            inline_files_hash,
             deleting: false,
         }
     }
@@ -55,7 +60,13 @@ impl DefinitionView {
 
     /// Returns true if the caller's role did not allow it to read the variables.
     pub fn lacks_env(&self) -> bool {
-        self.env_hash.is_some() && self.definition.container.env.is_empty()
+        self.env_hash.is_some() && self.definition.container.env_hash().is_none()
+    }
+
+    /// Returns true if the caller's role did not allow it to read the inline files.
+    #[doc(hidden)]
+    pub fn lacks_inline_files(&self) -> bool {
+        self.inline_files_hash.is_some() && self.definition.first_boot.inline_files.is_empty()
     }
 }
 
@@ -88,6 +99,10 @@ pub struct PutDefinition {
     /// `ignore_policies` if a policy would give it another value. From feature level 4 on.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub chosen_defaults: Vec<PolicySetting>,
+    /// True to give each of a container's `first_boot.files` the present value of its key, also if the VM has that file
+    /// already. It has an effect from feature level 5 on, and for an operator of the whole cluster.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub reread_files: bool,
 }
 
 impl PutDefinition {
@@ -104,6 +119,7 @@ impl PutDefinition {
             dry_run: false,
             unchecked_user_data: false,
             chosen_defaults: Vec::new(),
+            reread_files: false,
         }
     }
 

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use crate::explanation::Explanation;
-use crate::{ErrorCode, PointId};
+use crate::{ErrorCode, PointId, VmName};
 
 /// The state stores a variant by its position, so a new variant comes last.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -11,6 +11,8 @@ use crate::{ErrorCode, PointId};
 pub(crate) enum ContainerRefusal {
     ImageIsUnusable { reason: String },
     NoRestoreOrPromotion { work: PointId },
+    DataOnRootDisk { vm: VmName, path: String },
+    MountIsNew { vm: VmName, path: String },
 }
 
 impl ContainerRefusal {
@@ -22,6 +24,19 @@ impl ContainerRefusal {
             Self::NoRestoreOrPromotion { work } => {
                 Explanation::malformed(format!("no restore or promotion has the id {work}"))
             }
+            Self::MountIsNew { vm, path } => Explanation::new(
+                ErrorCode::Conflict,
+                format!("VM {vm} has not started since it got a volume at {path}, so that data may still be on its root disk"),
+            )
+            .then("start the VM once with its present image, and then repeat the update"),
+            Self::DataOnRootDisk { vm, path } => Explanation::new(
+                ErrorCode::Conflict,
+                format!("VM {vm} keeps the data of {path} on its root disk, which an update replaces"),
+            )
+            .then(format!(
+                "to keep the data, run `blixard volume create NAME --size SIZE` and `blixard vm set {vm} --volume NAME:{path}`, \
+                 and start the VM once; to discard the data, run `blixard vm set {vm} --tmpfs {path}`"
+            )),
         }
     }
 }

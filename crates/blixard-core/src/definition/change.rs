@@ -3,6 +3,7 @@
 use super::plan::{self, DefinitionPlan};
 use super::update::begin_update;
 use crate::cluster::{Actor, FeatureLevel};
+use crate::container::note_new_mounts;
 use crate::disk::Update;
 use crate::vm::{DefineVm, Difference, Retention};
 use crate::{Answer, Outcome, State, UnixMs, VmId, lifecycle};
@@ -18,8 +19,10 @@ impl State {
             return lifecycle::add_vm(self, record, command.start, at);
         }
         let id = command.id;
+        let settings_before = self.definition(&self.vms[&id]).container.clone();
         let Some(image) = update else {
             self.replace_vm(record)?;
+            note_new_mounts(self, id, &settings_before);
             return Ok(Answer::Redefined { id, differences });
         };
 
@@ -28,6 +31,7 @@ impl State {
         let Some(successor) = command.successor else {
             let job = self.job_of_update(command, at);
             self.replace_vm(record)?;
+            note_new_mounts(self, id, &settings_before);
             begin_update(self, id, job, image);
             return Ok(Answer::Redefined { id, differences });
         };

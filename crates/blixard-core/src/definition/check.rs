@@ -2,6 +2,7 @@
 
 use super::refusal::DefinitionRefusal;
 use crate::Rejection;
+use crate::cluster::FeatureLevel;
 use crate::document::ConfigFile;
 use crate::image::{Image, ImageKind};
 use crate::limits::{
@@ -47,7 +48,8 @@ impl VmDefinition {
         at_most("replicas", self.replicas.into(), REPLICAS_MAX)?;
         labels(&self.placement.require)?;
         labels(&self.labels)?;
-        self.container.check()?;
+        self.container.check(FeatureLevel::FIFTH)?;
+        inline_files(&self.first_boot, &[])?;
         description(&self.description)
     }
 }
@@ -58,6 +60,7 @@ pub(crate) fn definition(
     definition: &VmDefinition,
     files: &[ConfigFile],
     image: &Image,
+    level: FeatureLevel,
 ) -> Result<(), InvalidField> {
     let base = image.manifest.disk();
     let base_mib = base.map_or(0, |disk| disk.virtual_bytes.div_ceil(1 << 20));
@@ -68,6 +71,8 @@ pub(crate) fn definition(
 
     in_field("first_boot.files", config_files(files))?;
     in_field("first_boot", first_boot(&definition.first_boot, files))?;
+    let inline = inline_files(&definition.first_boot, files);
+    in_field("first_boot.inline_files", inline)?;
     in_field("placement.require", labels(&definition.placement.require))?;
     if let Some(group) = &definition.placement.anti_affinity {
         let checked = word("the anti-affinity group", group, WORD_CHARS_MAX);
@@ -87,17 +92,17 @@ pub(crate) fn definition(
     }
     in_field("labels", labels(&definition.labels))?;
     in_field("description", description(&definition.description))?;
-    in_field("container", container(definition, image))
+    in_field("container", container(definition, image, level))
 }
 
-fn container(definition: &VmDefinition, image: &Image) -> Checked {
+fn container(definition: &VmDefinition, image: &Image, level: FeatureLevel) -> Checked {
     if definition.container != ContainerSettings::default() && !image.manifest.is_container() {
         return Err(DefinitionRefusal::SettingsNeedContainer {
             image: image.name.clone(),
         }
         .into());
     }
-    definition.container.check()
+    definition.container.check(level)
 }
 
 fn vcpus(definition: &VmDefinition) -> Checked {
@@ -281,6 +286,38 @@ fn config_files(files: &[ConfigFile]) -> Checked {
             }
             .into());
         }
+    }
+    Ok(())
+}
+
+/// Checks the inline files. They share their limits with the `files` from documents, the user data and the keys.
+fn inline_files(seed: &FirstBoot, files: &[ConfigFile]) -> Checked {
+    if seed.inline_files.is_empty() {
+        return Ok(());
+    }
+    let count = seed.files.len() + seed.inline_files.len();
+    at_most("config files", count, CONFIG_FILES_MAX)?;
+    for source in &seed.files {
+        if seed.inline_files.contains_key(&source.path) {
+            let path = source.path.to_string();
+            return Err(DefinitionRefusal::FileNamedTwice { path }.into());
+        }
+    }
+
+    let texts = seed
+        .inline_files
+        .values()
+        .chain(&seed.ssh_keys)
+        .chain(&seed.user_data);
+    let bytes = texts.map(String::len).sum::<usize>()
+        + files.iter().map(|file| file.content.len()).sum::<usize>();
+    if bytes > SEED_BYTES_MAX {
+        return Err(DefinitionRefusal::SeedIsTooLarge {
+            given: "user data, ssh keys and config files".to_owned(),
+            bytes,
+            max: SEED_BYTES_MAX,
+        }
+        .into());
     }
     Ok(())
 }

@@ -68,7 +68,7 @@ impl State {
     pub fn invalid_field(&self, command: &DefineVm) -> Option<&'static str> {
         let before = self.vms.get(&command.id);
         let (image, definition, files) = completed(self, command, before).ok()?;
-        let invalid = check::definition(&definition, &files, &image).err()?;
+        let invalid = check::definition(&definition, &files, &image, self.level).err()?;
         Some(invalid.field)
     }
 
@@ -114,6 +114,7 @@ pub(super) fn new_record(
         &*state
             .image_as_in(definition.name.project(), image)
             .ok_or(Rejection::UnknownImage)?,
+        state.level,
     )?;
     project::check_confinement(state, &definition)?;
     check_pin(state, &definition)?;
@@ -156,6 +157,7 @@ pub(super) fn changed_record(
         &*state
             .image_as_in(before.name.project(), before.image())
             .ok_or(Rejection::UnknownImage)?,
+        state.level,
     )?;
     project::check_confinement(state, &definition)?;
     state.check_policy(&definition)?;
@@ -226,6 +228,9 @@ fn plan_change(state: &State, command: &DefineVm) -> Result<DefinitionPlan, Reje
 
     let (_, new, files) = completed(state, command, Some(before))?;
     let mut differences = old.differences(&new);
+    if state.level >= FeatureLevel::FIFTH {
+        differences.extend(changed_contents(before.config_files(), &files));
+    }
     for difference in &mut differences {
         refine(state, difference, before, &new)?;
     }
@@ -255,6 +260,25 @@ fn plan_change(state: &State, command: &DefineVm) -> Result<DefinitionPlan, Reje
         differences,
         update: None,
     })
+}
+
+/// Returns a difference for each file that keeps its source, and gets a newer value of that document's key.
+fn changed_contents(old: &[ConfigFile], new: &[ConfigFile]) -> Vec<Difference> {
+    let mut differences = Vec::new();
+    for new in new {
+        if let Some(old) = old.iter().find(|old| old.source == new.source)
+            && old.hash != new.hash
+        {
+            differences.push(Difference {
+                property: "first_boot.files".to_owned(),
+                from: format!("{} ({})", old.source.path, old.hash.short()),
+                to: format!("{} ({})", new.source.path, new.hash.short()),
+                applies: Applies::FirstBoot,
+                note: None,
+            });
+        }
+    }
+    differences
 }
 
 fn plan_update(state: &State, command: &DefineVm) -> Result<DefinitionPlan, Rejection> {
@@ -356,6 +380,14 @@ fn refine(
             Applies::NextStart,
             new.hardware.loss_by(property).map(str::to_owned),
         ),
+        // A container has no cloud-init. It gets its config files at each start.
+        Applies::FirstBoot
+            if property.ends_with("files")
+                && state.level >= FeatureLevel::FIFTH
+                && state.is_container(vm) =>
+        {
+            (Applies::NextStart, None)
+        }
         Applies::FirstBoot if vm.has_been_started() => (
             Applies::FirstBoot,
             Some("the guest has had its first boot, which cloud-init does not repeat".to_owned()),

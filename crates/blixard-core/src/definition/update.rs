@@ -12,6 +12,7 @@
 
 use super::refusal::DefinitionRefusal;
 use crate::cluster::FeatureLevel;
+use crate::container::check_data_is_on_volumes;
 use crate::image::Image;
 use crate::limits::Checked;
 use crate::point::{Job, JobKind, RestoreSource};
@@ -72,6 +73,7 @@ pub(super) fn update_steps(state: &State, command: &DefineVm) -> Result<UpdateSt
     let image = named.and_then(|image| state.image_as_in(project, image.id));
     let image = &*image.ok_or(Rejection::UnknownImage)?;
     check_update(state, vm, image)?;
+    check_data_is_on_volumes(state, vm, &command.definition.container, image)?;
     let note = match command.successor {
         Some(successor) => {
             lifecycle::check_successor(state, successor)?;

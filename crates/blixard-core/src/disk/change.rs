@@ -16,6 +16,7 @@ impl State {
         self.disks.remove(&DiskId::of_vm(vm));
         self.histories.remove(&DiskId::of_vm(vm));
         self.storage.first_images.remove(&vm);
+        self.storage.later_mounts.remove(&vm);
     }
 
     /// Checks that a VM has a disk of which a point can be made.

@@ -49,6 +49,10 @@ pub struct Storage {
     /// no stamp are based on that image.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) first_images: BTreeMap<VmId, ImageId>,
+    /// For a container that has got mounts after its first start: each of these folders, with the VM's run at that time.
+    /// Only a later run copies the content of the folder to its volume.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) later_mounts: BTreeMap<VmId, BTreeMap<String, u64>>,
 }
 
 /// The VM that takes the place of a container when that has been removed.

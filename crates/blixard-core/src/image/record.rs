@@ -82,6 +82,42 @@ impl Manifest {
         matches!(self, Self::Kernel { cmdline, .. } if cmdline.starts_with(Self::CONTAINER_MARK))
     }
 
+    /// Argument of the kernel that lists the folders of `VOLUME`, as a JSON list in hexadecimal digits.
+    const VOLUMES_MARK: &str = "blixard.volumes=";
+
+    /// Returns the argument of the kernel from which [`Self::container_volumes`] reads these folders.
+    #[doc(hidden)]
+    pub fn volumes_argument(folders: &[String]) -> String {
+        let list = serde_json::json!(folders).to_string();
+        format!(
+            "{}{}",
+            Self::VOLUMES_MARK,
+            data_encoding::HEXLOWER.encode(list.as_bytes())
+        )
+    }
+
+    fn listed_volumes(&self) -> Option<Vec<String>> {
+        let Self::Kernel { cmdline, .. } = self else {
+            return None;
+        };
+        let digits = cmdline
+            .split(' ')
+            .find_map(|word| word.strip_prefix(Self::VOLUMES_MARK))?;
+        serde_json::from_slice(&data_encoding::HEXLOWER.decode(digits.as_bytes()).ok()?).ok()
+    }
+
+    /// Returns the folders that the image of a container declares as `VOLUME`.
+    #[doc(hidden)]
+    pub fn container_volumes(&self) -> Vec<String> {
+        self.listed_volumes().unwrap_or_default()
+    }
+
+    /// Returns false for a container that release 0.4.0 has imported, whose folders of `VOLUME` are unknown.
+    #[doc(hidden)]
+    pub fn lists_container_volumes(&self) -> bool {
+        self.listed_volumes().is_some()
+    }
+
     /// Returns the kind of the image.
     pub fn kind(&self) -> ImageKind {
         match self {

@@ -265,7 +265,12 @@ impl State {
             }
         }
 
-        for id in self.storage.first_images.keys() {
+        for id in self
+            .storage
+            .first_images
+            .keys()
+            .chain(self.storage.later_mounts.keys())
+        {
             ensure(self.vms.contains_key(id), || {
                 format!("the unknown VM {id} has a first image")
             })?;
@@ -428,7 +433,7 @@ impl State {
             .get(&vm.image())
             .ok_or_else(|| format!("the image of vm {name} is unknown"))?;
         let definition = self.definition(vm);
-        definition::definition(&definition, vm.config_files(), image)
+        definition::definition(&definition, vm.config_files(), image, self.level)
             .map_err(|broken| format!("vm {name}: {broken}"))?;
         ensure(vm.desired.power == Power::Off || vm.desired.run > 0, || {
             format!("vm {name} is on, but was never started")

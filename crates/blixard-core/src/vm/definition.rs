@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 use super::options::{Firmware, GuestSize};
 use super::record::{PublishedPort, RestartPolicy, SEED_BYTES_MAX, SSH_KEYS_MAX, Strategy, VmName};
 use crate::cluster::FeatureLevel;
-use crate::document::{ConfigFile, ConfigSource};
+use crate::document::{ConfigFile, ConfigSource, GuestPath};
 use crate::names::{LINE_PATTERN, TEXT_PATTERN};
 use crate::{BlobHash, ImageName, LanName, NodeId, PoolName, Revision, VmId, VolumeName, limits};
 use rpo::PATTERN;
@@ -40,7 +40,7 @@ use text::{FILE_PATTERN, RESTART_PATTERN};
 pub use backup::{BackupPolicy, Retention};
 pub use card::{Allow, CardDefinition, Listeners, Network, Outbound, Ports, Publication};
 pub use compare::Difference;
-pub use container::ContainerSettings;
+pub use container::{ContainerSettings, HealthCheck, NetworkShare};
 pub use cpu::{CpuModel, OnHostShutdown};
 pub use defaults::{GuestSystem, ImageNeeds};
 pub use hardware::{BootDevice, CardModel, CdDrive, DiskBus, Hardware, SystemUuid};
@@ -247,6 +247,10 @@ pub struct FirstBoot {
     #[serde(skip_serializing_if = "is_default", with = "text::list")]
     #[schemars(!skip_serializing_if, with = "Vec<String>", length(max = limits::CONFIG_FILES_MAX), inner(regex(pattern = FILE_PATTERN)))]
     pub files: Vec<ConfigSource>,
+    /// Further files, each with its path in the guest and its text. Every node stores them, and a viewer gets none.
+    #[serde(skip_serializing_if = "is_default")]
+    #[schemars(!skip_serializing_if, with = "BTreeMap<String, String>")]
+    pub inline_files: BTreeMap<GuestPath, String>,
     /// False to leave the guest unprepared for `blixard vm ssh`: no login for root, and no guest agent.
     #[serde(skip_serializing_if = "is_true")]
     #[schemars(!skip_serializing_if)]
@@ -295,7 +299,8 @@ pub struct DefineVm {
     pub revision: Option<Revision>,
     /// The definition, as the user gave it.
     pub definition: VmDefinition,
-    /// Content of the first-boot files that the VM does not have yet.
+    /// Content of the first-boot files that the VM does not have yet. From feature level 5 on, also newer content of
+    /// the files that it has.
     #[serde(default, skip_serializing_if = "is_default")]
     pub files: Vec<ConfigFile>,
     /// True to start a new VM at once.
@@ -387,6 +392,9 @@ impl VmDefinition {
     /// Returns the lowest feature level whose releases can read the definition, apart from its names.
     pub(crate) fn level(&self) -> FeatureLevel {
         if self.start_delay.is_some() || self.rpo.is_zero() || self.max_loss == Some(Rpo::ZERO) {
+            return FeatureLevel::FIFTH;
+        }
+        if self.container.needs_fifth_level() || !self.first_boot.inline_files.is_empty() {
             return FeatureLevel::FIFTH;
         }
         let is_newer = self.hardware.nested.is_some()
@@ -498,6 +506,15 @@ impl FirstBoot {
             .as_ref()
             .map(|text| BlobHash(*blake3::hash(text.as_bytes()).as_bytes()))
     }
+
+    /// Returns the BLAKE3 hash of the paths and texts of the inline files, if there are any.
+    pub fn inline_files_hash(&self) -> Option<BlobHash> {
+        if self.inline_files.is_empty() {
+            return None;
+        }
+        let json = serde_json::to_vec(&self.inline_files).expect("texts always encode into memory");
+        Some(BlobHash(*blake3::hash(&json).as_bytes()))
+    }
 }
 
 impl Default for FirstBoot {
@@ -506,6 +523,7 @@ impl Default for FirstBoot {
             user_data: None,
             ssh_keys: Vec::new(),
             files: Vec::new(),
+            inline_files: BTreeMap::new(),
             login: true,
             enabled: true,
         }

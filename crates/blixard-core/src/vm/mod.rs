@@ -33,10 +33,10 @@ mod run;
 pub use definition::{
     Allow, Applies, BackupPolicy, BootDevice, CardDefinition, CardModel, CdDrive,
     ContainerSettings, CpuModel, DefineVm, Definitions, Difference, DiskBus, DiskDefinition,
-    FirstBoot, GuestSystem, Hardware, Hours, ImageNeeds, LanAddress, Listeners, MacAddress,
-    Mebibytes, Network, OnHostShutdown, Outbound, PlacementRules, Policy, PolicySetting, Ports,
-    Publication, Retention, Rpo, Schedule, SnapshotPolicy, SystemUuid, VmDefinition,
-    VolumeDefinition,
+    FirstBoot, GuestSystem, Hardware, HealthCheck, Hours, ImageNeeds, LanAddress, Listeners,
+    MacAddress, Mebibytes, Network, NetworkShare, OnHostShutdown, Outbound, PlacementRules, Policy,
+    PolicySetting, Ports, Publication, Retention, Rpo, Schedule, SnapshotPolicy, SystemUuid,
+    VmDefinition, VolumeDefinition,
 };
 #[allow(deprecated, reason = "released items stay")]
 pub use options::VmOptions;

@@ -74,6 +74,17 @@ pub(crate) enum VmRefusal {
         node: NodeId,
         reason: String,
     },
+    InvalidSetting {
+        value: String,
+        expected: String,
+    },
+    InvalidShare,
+    CannotMount {
+        path: String,
+    },
+    ReadOnlyWithoutMount {
+        path: String,
+    },
 }
 
 impl VmRefusal {
@@ -141,6 +152,18 @@ impl VmRefusal {
             Self::MountIsReserved { volume, path } => {
                 Explanation::invalid(format!("volume {volume} cannot be mounted at {path}"))
                     .then("choose a folder such as /data")
+            }
+            Self::InvalidSetting { value, expected } => {
+                Explanation::invalid(format!("{value:?} is not {expected}")).then("correct the setting")
+            }
+            Self::InvalidShare => Explanation::invalid("the source of a share has an unknown form")
+                .then("write SERVER:/EXPORT for NFS, or //SERVER/SHARE for CIFS, with a name or an IPv4 address"),
+            Self::CannotMount { path } => {
+                Explanation::invalid(format!("{path} belongs to the system, or has another mount"))
+                    .then("choose another folder")
+            }
+            Self::ReadOnlyWithoutMount { path } => {
+                Explanation::invalid(format!("{path} cannot be read-only: no volume or share is mounted there")).then("mount one, or remove the folder from read_only")
             }
             Self::MountedTwice { path } => {
                 Explanation::invalid(format!("two volumes are mounted at {path}"))

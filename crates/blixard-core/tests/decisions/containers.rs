@@ -235,3 +235,78 @@ fn bad_settings_are_refused() {
         assert!(text.contains(expected), "{text}");
     }
 }
+
+#[test]
+fn newer_settings_need_their_level_and_valid_values() {
+    let mut state = with_images();
+    let refusal = create(&mut state, "app-1", json!({ "privileged": true })).unwrap_err();
+    assert!(refusal.to_string().contains("level 5"), "{refusal}");
+
+    raise_to(&mut state, FeatureLevel::FIFTH);
+    for (settings, expected) in [
+        (json!({ "user": "a:b:c" }), "is not a user"),
+        (
+            json!({ "sysctls": { "net/../../x": "1" } }),
+            "is not a sysctl",
+        ),
+        (json!({ "hostname": "a\"b" }), "is not a host name"),
+        (json!({ "hosts": { "nas": "nas" } }), "is not an IP address"),
+        (json!({ "stop_signal": "RTMIN+31" }), "is not a signal"),
+        (
+            json!({ "shares": { "/a": { "source": "/srv" } } }),
+            "SERVER:/EXPORT",
+        ),
+        (
+            json!({ "tmpfs": ["/data/"], "mounts": { "v1": "/data" } }),
+            "another mount",
+        ),
+        (json!({ "tmpfs": ["/proc/1"] }), "belongs to the system"),
+        (json!({ "read_only": ["/data"] }), "no volume or share"),
+    ] {
+        let refusal = create(&mut state, "app-1", settings).unwrap_err();
+        assert!(refusal.to_string().contains(expected), "{refusal}");
+    }
+}
+
+#[test]
+fn the_options_of_a_share_are_a_secret() {
+    let share = json!({ "source": "//nas/music", "options": "password=hunter2" });
+    let mut settings: blixard_core::ContainerSettings =
+        serde_json::from_value(json!({ "shares": { "/music": share } })).unwrap();
+    assert!(settings.env_hash().is_some());
+
+    settings.hide_secrets();
+    assert_eq!(
+        json!(settings),
+        json!({ "shares": { "/music": { "source": "//nas/music" } } })
+    );
+    assert_eq!(settings.env_hash(), None);
+}
+
+#[test]
+fn the_workload_gets_the_whole_grace_of_a_stop() {
+    let state = running();
+    let times = [None, Some(0), Some(120_000)].map(|grace| state.stop_timeout_ms(vm_id(1), grace));
+    assert_eq!(times, [30_000, 0, 140_000]);
+}
+
+#[test]
+fn an_update_loses_no_declared_volume() {
+    for (declared, is_accepted) in [("/data", true), ("/data/wal", true), ("/database", false)] {
+        let mut state = stopped();
+        raise_to(&mut state, FeatureLevel::FIFTH);
+        let mut image = container(3);
+        if let Manifest::Kernel { cmdline, .. } = &mut image.manifest {
+            *cmdline += &format!(" {}", Manifest::volumes_argument(&[declared.to_owned()]));
+        }
+        image.id = image.manifest.id();
+        let mut changed = definition(&state, 1);
+        changed.image = image.name.clone();
+        apply(&mut state, Change::AddImage(image)).unwrap();
+
+        // The old image lists no volumes. A mount that comes with the update would get none of the old data.
+        changed.container.tmpfs.insert("/database".to_owned());
+        let outcome = define_vm(&mut state, DefineVm::change(vm_id(1), changed));
+        assert_eq!(outcome.is_ok(), is_accepted, "{declared}: {outcome:?}");
+    }
+}

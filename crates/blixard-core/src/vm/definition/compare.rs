@@ -81,6 +81,7 @@ impl VmDefinition {
                     user_data,
                     ssh_keys,
                     files,
+                    inline_files,
                     login,
                     enabled,
                 },
@@ -177,6 +178,12 @@ impl VmDefinition {
             Property::new("first_boot.ssh_keys", Applies::FirstBoot, sorted(ssh_keys))
                 .summarized(ssh_keys.len(), "key"),
             Property::new("first_boot.files", Applies::FirstBoot, sorted(files)),
+            Property::new(
+                "first_boot.inline_files",
+                Applies::FirstBoot,
+                self.first_boot.inline_files_hash(),
+            )
+            .summarized(inline_files.len(), "file"),
             Property::new("first_boot.login", Never, [login]),
             Property::new("first_boot.enabled", NextStart, [enabled]),
             Property::new("placement.node", NextPlacement, node),

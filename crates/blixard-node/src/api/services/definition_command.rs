@@ -2,8 +2,8 @@
 
 use blixard_core::limits::CONFIG_FILES_MAX;
 use blixard_core::{
-    ClientRole, ConfigFile, ConfigSource, DefineVm, DefinitionPlan, FirstBoot, Rejection,
-    VmDefinition, VmId,
+    ClientRole, ConfigFile, ConfigSource, DefineVm, DefinitionPlan, FeatureLevel, FirstBoot,
+    Rejection, VmDefinition, VmId,
 };
 
 use crate::api::faults::{DefinitionFault, ImageFault};
@@ -59,6 +59,29 @@ impl Server {
         };
         command.files = files;
         Ok(command)
+    }
+
+    /// Returns the files of a container whose keys have other values now. A file whose key was deleted keeps its
+    /// content. Any other VM has none, because cloud-init writes a file only once.
+    pub(crate) async fn outdated_files(&self, id: VmId) -> Vec<ConfigSource> {
+        let files = self.inner.raft.read(|state| {
+            let vm = state.vms.get(&id)?;
+            if state.level < FeatureLevel::FIFTH || !state.is_container(vm) {
+                return None;
+            }
+            Some(vm.config_files().to_vec())
+        });
+
+        let documents = &self.inner.documents;
+        let mut outdated = Vec::new();
+        for ConfigFile { source, hash, .. } in files.unwrap_or_default() {
+            if let Ok(Some(present)) = documents.hash(&source.document, &source.key).await
+                && present != hash
+            {
+                outdated.push(source);
+            }
+        }
+        outdated
     }
 
     /// Reads the files of a new vm, with the values that this node currently has.

@@ -190,7 +190,10 @@ async fn check(
         }
         VmStep::Stop { timeout_ms, .. } => {
             let id = look_up(server, &name, Source::AsRequested)?.id;
-            let timeout_ms = timeout_ms.unwrap_or(limits::STOP_TIMEOUT_MS_DEFAULT);
+            let timeout_ms = server
+                .inner
+                .raft
+                .read(|state| state.stop_timeout_ms(id, timeout_ms));
             (Change::StopVm { id, timeout_ms }, Reply::Vm)
         }
         VmStep::Delete { id, revision, .. } => {

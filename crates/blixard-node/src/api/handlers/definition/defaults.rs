@@ -16,6 +16,8 @@ use crate::api::messages::request::{Freshness, Path, Query, RequestContext};
 use crate::api::messages::response::Json;
 use crate::api::state::Server;
 
+/// Space that the root disk of a new container has beyond its image. The disk is sparse.
+const CONTAINER_FREE_MIB: u64 = 4 << 10;
 /// Fields with lists whose items are each merged with the default item. Any other list of the caller replaces the
 /// default list.
 const MERGED_LISTS: [&str; 1] = ["network_cards"];
@@ -121,6 +123,12 @@ async fn needs_of(
         ))
     });
     match image {
+        Some((manifest, ..)) if manifest.is_container() => {
+            let image_bytes = manifest.disk().map_or(0, |disk| disk.virtual_bytes);
+            let image_mib = image_bytes.div_ceil(1 << 20);
+            needs.listed_disk = Some(Mebibytes(image_mib + CONTAINER_FREE_MIB));
+            return needs;
+        }
         // The library lists only bootable disks. If a kernel image has the name of an entry, that is a coincidence, and
         // the entry's sizes do not apply.
         Some((Manifest::Kernel { .. }, ..)) => return needs,

@@ -55,13 +55,14 @@ pub(crate) async fn show(
     Ok((source, Json(found.ok_or(VmFault::Deleted)?)))
 }
 
-/// Returns a definition as the caller may see it. User data and variables often hold passwords.
+/// Returns a definition as the caller may see it. User data, files and variables often hold passwords.
 fn view(state: &blixard_core::State, vm: &Vm, access: &Access) -> DefinitionView {
     let mut view = DefinitionView::new(vm.id, state.definition(vm).into_owned());
     view.deleting = vm.desired.deleting;
     if access.rights().in_project(vm.name.project()) < Some(ClientRole::Operator) {
         view.definition.first_boot.user_data = None;
-        view.definition.container.env.clear();
+        view.definition.first_boot.inline_files.clear();
+        view.definition.container.hide_secrets();
     }
     hide_crossing_rules(&mut view.definition, access);
     view
@@ -191,9 +192,18 @@ pub(super) async fn prepare_put(
     check_conditions(name, &request, present_id)?;
     let (id, present) = present.unzip();
     check_mounts(&request.definition, present.as_ref())?;
-    let old = present
+    let mut old = present
         .map(|present| present.first_boot)
         .unwrap_or_default();
+    // Documents belong to the whole cluster. A key of one project can still change the rest of the definition.
+    if request.reread_files
+        && access.rights().in_cluster() >= Some(ClientRole::Operator)
+        && let Some(id) = id
+    {
+        // These files then count as added, and so are read from their documents.
+        let outdated = server.outdated_files(id).await;
+        old.files.retain(|source| !outdated.contains(source));
+    }
     let warning = first_boot::check(
         &request.definition.first_boot,
         &old,
@@ -219,6 +229,8 @@ pub(super) async fn prepare_put(
     match &planned {
         Ok(plan) if is_new => {
             let warning = raft.read(|state| warning_about_space(state, plan.definition()));
+            remarks.warnings.extend(warning);
+            let warning = raft.read(|state| warning_about_volumes(state, plan.definition()));
             remarks.warnings.extend(warning);
         }
         Ok(_) => {}
@@ -270,6 +282,21 @@ fn warning_about_space(state: &blixard_core::State, vm: &VmDefinition) -> Option
         "pool {} has at most {free_mib} MiB free, and the disk can grow to {disk_mib} MiB: the \
          guest pauses when the pool is full",
         vm.pool
+    ))
+}
+
+/// Warns of a new container whose image declares a `VOLUME` that would be on the root disk.
+fn warning_about_volumes(state: &blixard_core::State, vm: &VmDefinition) -> Option<String> {
+    let image = state.image_in(vm.name.project(), &vm.image)?;
+    let folders = vm.container.unmounted_volumes(&image.manifest);
+    // A workload that never restarts is a job, which gets no updates.
+    if folders.is_empty() || vm.restart == blixard_core::RestartPolicy::Never {
+        return None;
+    }
+    Some(format!(
+        "the image keeps its data in {}: VM {} cannot be updated until a volume is mounted there",
+        folders.join(" and "),
+        vm.name
     ))
 }
 

@@ -10,7 +10,7 @@ use axum::extract::State;
 use axum::response::Response;
 use blixard_core::{
     Answer, Change, DefineVm, DiskId, FirstBoot, MigrationChange, NodeVerdict, Placement, Verdict,
-    Vm, VmChange, VmId, VmName, VmPhase, limits,
+    Vm, VmChange, VmId, VmName, VmPhase,
 };
 use blixard_runtime::tasks;
 use bytes::Bytes;
@@ -159,12 +159,10 @@ pub(crate) async fn stop(
     Path(name): Path<VmName>,
     Body(context, request): Body<StopVm>,
 ) -> Result<Json<VmView>, Fault> {
-    let timeout_ms = request
-        .timeout_ms
-        .unwrap_or(limits::STOP_TIMEOUT_MS_DEFAULT);
+    let raft = &server.inner.raft;
     let answer = change(&server, context, &name, |id| Change::StopVm {
         id,
-        timeout_ms,
+        timeout_ms: raft.read(|state| state.stop_timeout_ms(id, request.timeout_ms)),
     });
     changed(&server, answer.await?)
 }
@@ -174,12 +172,10 @@ pub(crate) async fn restart(
     Path(name): Path<VmName>,
     Body(context, request): Body<StopVm>,
 ) -> Result<Json<VmView>, Fault> {
-    let timeout_ms = request
-        .timeout_ms
-        .unwrap_or(limits::STOP_TIMEOUT_MS_DEFAULT);
+    let raft = &server.inner.raft;
     let answer = change(&server, context, &name, |id| Change::RestartVm {
         id,
-        timeout_ms,
+        timeout_ms: raft.read(|state| state.stop_timeout_ms(id, request.timeout_ms)),
     });
     changed(&server, answer.await?)
 }
