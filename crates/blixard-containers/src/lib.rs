@@ -7,7 +7,7 @@
 //! Debian's archive ─► runtime/ ────────────────┴─► kernel and initial ramdisk
 //! ```
 //!
-//! `pull.rs` takes these steps, for the command line and for a node.
+//! `pull.rs` takes these steps, for the command line and for a node. `saved.rs` reads the layers from a file.
 //!
 //! Layers are hostile input. No name in them ever becomes a path on this host: the tree is in memory, and the content
 //! of all files is in one temporary file without a name. The same layers and runtime always give the same bytes.
@@ -20,6 +20,7 @@ mod ext4;
 mod layer;
 mod pull;
 mod runtime;
+mod saved;
 mod settings;
 mod spool;
 mod tree;
@@ -35,7 +36,8 @@ use blixard_core::Architecture;
 use blixard_images::registry::unusable;
 
 pub use pull::{Content, Pull};
-pub use runtime::Runtime;
+pub use runtime::{INIT_SCRIPTS, Runtime};
+pub use saved::is_saved_container;
 pub use settings::Settings;
 use spool::Spool;
 use tree::{Kind, Tree};

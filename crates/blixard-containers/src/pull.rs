@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::{self, Read};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
 use anyhow::{Context, ensure};
@@ -11,7 +11,7 @@ use blixard_images::registry::{Layers, RemoteImage};
 use blixard_images::{Address, Downloader, Event, ImageError, container};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::{Container, Runtime, Settings};
+use crate::{Container, Runtime, Settings, saved};
 
 const DEBIAN_MIRROR: &str = "https://deb.debian.org/debian";
 
@@ -80,7 +80,7 @@ impl Pull {
     pub async fn run(&self, image: &RemoteImage) -> anyhow::Result<(Content, Layers)> {
         let settings = Settings::parse(&image.config)?;
         let layers = image.download().await?;
-        let error = match self.convert(settings, &layers).await {
+        let error = match self.convert_layers(settings, &layers).await {
             Ok(content) => return Ok((content, layers)),
             Err(error) => error,
         };
@@ -95,9 +95,39 @@ impl Pull {
         Err(error)
     }
 
-    async fn convert(&self, settings: Settings, layers: &Layers) -> anyhow::Result<Content> {
-        let cmdline = container::cmdline(&settings.id().to_string());
-        let (merged, disk) = self.merge(settings, layers).await?;
+    /// Converts an image that `docker save` or a similar tool has written.
+    ///
+    /// # Errors
+    /// Like [`Self::run`].
+    pub async fn run_on_saved(&self, path: &Path) -> anyhow::Result<Content> {
+        let path = path.to_owned();
+        let architecture = self.architecture;
+        let scratch = self.scratch.clone();
+        self.convert(move || saved::merge(&path, architecture, &scratch))
+            .await
+    }
+
+    async fn convert_layers(&self, settings: Settings, layers: &Layers) -> anyhow::Result<Content> {
+        let waiter = Arc::new(());
+        let mut files = Vec::new();
+        for path in layers.paths() {
+            files.push(LayerFile {
+                file: File::open(path).with_context(|| format!("open {}", path.display()))?,
+                waiter: Arc::downgrade(&waiter),
+            });
+        }
+
+        let scratch = self.scratch.clone();
+        self.convert(move || Container::merge(settings, files, &scratch))
+            .await
+    }
+
+    /// Converts the container that a blocking function merges.
+    async fn convert(
+        &self,
+        merge: impl FnOnce() -> anyhow::Result<Container> + Send + 'static,
+    ) -> anyhow::Result<Content> {
+        let (merged, disk) = self.merge(merge).await?;
         if let Some(disk) = disk {
             return Ok(Content::Disk(disk));
         }
@@ -107,6 +137,8 @@ impl Pull {
             ImageError::new(ErrorCode::InvalidRequest, no_disk)
         );
         merged.container.check(self.architecture)?;
+        let settings = &merged.container.settings;
+        let cmdline = container::cmdline(&settings.id().to_string(), &settings.volumes());
 
         let mirror = match &self.debian_mirror {
             Some(address) => address.url().as_str().trim_end_matches('/'),
@@ -130,8 +162,7 @@ impl Pull {
     /// Returns the merged layers, and their disk if they are those of a containerDisk.
     async fn merge(
         &self,
-        settings: Settings,
-        layers: &Layers,
+        merge: impl FnOnce() -> anyhow::Result<Container> + Send + 'static,
     ) -> anyhow::Result<(Merged, Option<File>)> {
         let waiting = Event::Converting("waiting for the conversion of another image");
         let turn = match TURN.try_acquire() {
@@ -142,18 +173,8 @@ impl Pull {
             }
         };
 
-        let waiter = Arc::new(());
-        let mut files = Vec::new();
-        for path in layers.paths() {
-            files.push(LayerFile {
-                file: File::open(path).with_context(|| format!("open {}", path.display()))?,
-                waiter: Arc::downgrade(&waiter),
-            });
-        }
-
-        let scratch = self.scratch.clone();
         let merge = move || {
-            let container = Container::merge(settings, files, &scratch)?;
+            let container = merge()?;
             let disk = container.enclosed_disk()?;
             Ok((Merged { container, turn }, disk))
         };

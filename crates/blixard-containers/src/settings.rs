@@ -1,11 +1,17 @@
 //! The settings of an image, which its registry stores as JSON beside the layers.
 
-use blixard_core::Architecture;
+use std::collections::{BTreeMap, BTreeSet};
+
+use blixard_core::{Architecture, ContainerSettings};
 use blixard_images::ImageError;
 use blixard_images::registry::Digest;
+use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer};
 
 use crate::unusable;
+
+/// Most bytes of the folders of `VOLUME`, as a JSON list. The kernel's command line has them in twice that space.
+const VOLUMES_BYTES_MAX: usize = 700;
 
 /// Settings that the builder of an image has given it.
 #[derive(Debug)]
@@ -54,6 +60,9 @@ pub(crate) struct Process {
     /// Shell, with its arguments, that runs the command line of a `CMD-SHELL` health check.
     #[serde(deserialize_with = "or_default")]
     pub(crate) shell: Vec<String>,
+    /// The keys are the folders of `VOLUME`.
+    #[serde(deserialize_with = "or_default")]
+    volumes: BTreeMap<String, IgnoredAny>,
 }
 
 /// Docker's check of a workload. Times are in nanoseconds, and 0 stands for the default.
@@ -85,10 +94,29 @@ impl Settings {
     pub fn parse(content: &[u8]) -> Result<Self, ImageError> {
         let document = serde_json::from_slice(content)
             .map_err(|error| unusable(format!("its settings cannot be read: {error}")))?;
-        Ok(Self {
+        let settings = Self {
             id: Digest::of(content),
             document,
-        })
+        };
+        if serde_json::json!(settings.volumes()).to_string().len() > VOLUMES_BYTES_MAX {
+            return Err(unusable(format!(
+                "its folders of VOLUME have more than {VOLUMES_BYTES_MAX} bytes"
+            )));
+        }
+        Ok(settings)
+    }
+
+    /// Returns the folders that the image declares as `VOLUME`, each before its subfolders. Folders that cannot have a
+    /// volume, such as `/sys/fs/cgroup`, are left out.
+    pub fn volumes(&self) -> Vec<String> {
+        let mut folders = BTreeSet::new();
+        for declared in self.process().volumes.keys() {
+            let folder = format!("/{}", declared.trim_matches('/'));
+            if ContainerSettings::can_mount_at(&folder) && !folder.contains(char::is_control) {
+                folders.insert(folder);
+            }
+        }
+        Vec::from_iter(folders)
     }
 
     /// Returns the digest of the settings. It covers the content of the layers, but not their compression.

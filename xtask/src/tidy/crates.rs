@@ -83,6 +83,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-api",
             "blixard-blobs",
             "blixard-consensus",
+            "blixard-containers",
             "blixard-core",
             "blixard-hypervisor",
             "blixard-router",
@@ -167,6 +168,7 @@ const CRATES: &[(&str, &[&str])] = &[
     (
         "fuzz",
         &[
+            "blixard-client",
             "blixard-containers",
             "blixard-core",
             "blixard-hypervisor",

@@ -178,6 +178,7 @@ pub(super) fn describe(
 
 fn workload_of(state: &State, vm: &Vm) -> hypervisor::Workload {
     let mut workload = hypervisor::Workload::default();
+    workload.init_scripts = &blixard_containers::INIT_SCRIPTS;
     workload.settings = state.definition(vm).container.clone();
     for (_, volume) in state.volumes_of(vm.id) {
         let name = volume.definition.name.base();
@@ -279,7 +280,7 @@ fn launch_of(vm: &Vm, definition: &VmDefinition, files: ImageFiles, is_cdrom: bo
         user_data: definition.first_boot.user_data.clone(),
         ssh_keys: definition.first_boot.ssh_keys.clone(),
         instance_id: id.to_string(),
-        files: vm.config_files().iter().map(seed_file).collect(),
+        files: seed_files(vm.config_files(), definition),
     });
     launch
 }
@@ -341,11 +342,18 @@ pub(super) fn disk_format(disk: &DiskPart) -> hypervisor::DiskFormat {
     }
 }
 
-fn seed_file(file: &ConfigFile) -> SeedFile {
-    SeedFile {
-        path: file.source.path.to_string(),
-        content_base64: BASE64.encode(&file.content),
-    }
+/// Returns the files from documents, and the inline files of the definition.
+fn seed_files(from_documents: &[ConfigFile], definition: &VmDefinition) -> Vec<SeedFile> {
+    let inline = &definition.first_boot.inline_files;
+    from_documents
+        .iter()
+        .map(|file| (&file.source.path, &file.content[..]))
+        .chain(inline.iter().map(|(path, text)| (path, text.as_bytes())))
+        .map(|(path, content)| SeedFile {
+            path: path.to_string(),
+            content_base64: BASE64.encode(content),
+        })
+        .collect()
 }
 
 /// Returns the hardware address of the card outside of LANs. The default is QEMU's prefix and three bytes of a hash of

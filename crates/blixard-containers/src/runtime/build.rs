@@ -11,6 +11,7 @@ use tar::{EntryType, Header};
 
 use super::cpio;
 use super::index::KERNEL_PACKAGE;
+use super::modules::Modules;
 use crate::archive::{self, Archive, EntryKind};
 
 pub(super) const PACKAGES: &str = include_str!("packages.txt");
@@ -93,21 +94,22 @@ pub(super) fn build(files: &BTreeMap<&str, Download>) -> anyhow::Result<Built> {
         file_name(path).starts_with("vmlinuz") || path.contains(".ko")
     });
     let mut kernel = None;
-    let mut modules = BTreeMap::new();
+    let mut modules = Modules::default();
     for (path, content) in of_kernel.context("read the package of the kernel")? {
-        match (content, file_name(&path).split_once(".ko")) {
-            (Content::File(content), Some((name, _))) => {
-                modules.insert(name.replace('-', "_"), content);
-            }
-            (Content::File(content), None) => kernel = Some(content),
-            (Content::Link(_), _) => {}
+        match content {
+            Content::File(content) if path.contains(".ko") => modules.add(&path, content),
+            Content::File(content) => kernel = Some(content),
+            Content::Link(_) => {}
         }
     }
 
-    let mut seen = BTreeSet::new();
-    let initrd = initrd(busybox, numbered(&MODULES, &modules, &mut seen)?)?;
-    for (name, content) in numbered(&VOLUME_MODULES, &modules, &mut seen)? {
+    let mut loaded = BTreeSet::new();
+    let initrd = initrd(busybox, modules.numbered(&MODULES, &mut loaded)?)?;
+    for (name, content) in modules.numbered(&VOLUME_MODULES, &mut loaded)? {
         programs.insert(format!("usr/lib/modules/{name}"), Content::File(content));
+    }
+    for (path, content) in modules.on_demand()? {
+        programs.insert(format!("usr/lib/modules/{path}"), Content::File(content));
     }
     Ok(Built {
         kernel: kernel.context("the package of the kernel has none")?,
@@ -199,48 +201,4 @@ fn initrd(busybox: &[u8], modules: Vec<(String, Vec<u8>)>) -> anyhow::Result<Vec
         tree.insert(format!("modules/{name}"), executable(content));
     }
     cpio::archive(&tree)
-}
-
-/// Returns modules and those that they need, except the `seen` ones. Their file names have the order of loading.
-fn numbered(
-    names: &[&str],
-    modules: &BTreeMap<String, Vec<u8>>,
-    seen: &mut BTreeSet<String>,
-) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
-    let mut ordered = Vec::new();
-    for name in names {
-        add_module(name, modules, seen, &mut ordered)?;
-    }
-    let numbered = ordered
-        .into_iter()
-        .enumerate()
-        .map(|(index, (name, content))| (format!("{index:02}-{name}.ko"), content));
-    Ok(numbered.collect())
-}
-
-/// Appends a module after those that it needs.
-fn add_module(
-    name: &str,
-    modules: &BTreeMap<String, Vec<u8>>,
-    seen: &mut BTreeSet<String>,
-    ordered: &mut Vec<(String, Vec<u8>)>,
-) -> anyhow::Result<()> {
-    let Some(packed) = modules.get(name) else {
-        return Ok(());
-    };
-    if !seen.insert(name.to_owned()) {
-        return Ok(());
-    }
-    let mut content = Vec::new();
-    archive::decompressed(&packed[..])?.read_to_end(&mut content)?;
-
-    // A package has no modules.dep, but each module has a string such as `depends=fat,nls_base`.
-    let needed = content
-        .split(|byte| *byte == 0)
-        .find_map(|string| string.strip_prefix(b"depends="));
-    for needed in String::from_utf8_lossy(needed.unwrap_or_default()).split(',') {
-        add_module(&needed.replace('-', "_"), modules, seen, ordered)?;
-    }
-    ordered.push((name.to_owned(), content));
-    Ok(())
 }

@@ -4,6 +4,7 @@
 //! index.rs, signature.rs   the packages of the archive, verified by Debian's key
 //! packages.txt             the packages that are needed, and the files that are taken from each
 //! build.rs, cpio.rs        turns them into a kernel, an initial ramdisk and an archive of programs
+//! modules.rs               the modules of the kernel, and their order
 //! files/                   the scripts of the guest
 //! ```
 //!
@@ -12,6 +13,7 @@
 mod build;
 mod cpio;
 mod index;
+mod modules;
 mod signature;
 
 use std::fs::{self, File};
@@ -37,23 +39,25 @@ const INITRD: &str = "initrd";
 const PROGRAMS: &str = "programs.tar";
 const SOURCES: &str = "sources";
 
-/// Scripts on the root disk. The workload sees `/usr` as `/.blixard`.
-const SCRIPTS: [(&str, &str); 12] = [
-    ("usr/libexec/init", include_str!("files/init.sh")),
-    ("usr/libexec/config", include_str!("files/config.sh")),
-    ("usr/libexec/volumes", include_str!("files/volumes.sh")),
-    ("usr/libexec/health", include_str!("files/health.sh")),
-    ("usr/libexec/dhcp", include_str!("files/dhcp.sh")),
-    ("usr/libexec/login", include_str!("files/login.sh")),
-    ("usr/libexec/enter", include_str!("files/enter.sh")),
-    (
-        "usr/libexec/in-workload",
-        include_str!("files/in-workload.sh"),
-    ),
-    ("usr/libexec/shell", include_str!("files/shell.sh")),
-    ("usr/libexec/as-user", include_str!("files/as-user.sh")),
-    ("usr/libexec/sftp", include_str!("files/sftp.sh")),
-    ("usr/libexec/stop", include_str!("files/stop.sh")),
+/// The scripts of the guest by their names in `/usr/libexec`. The workload sees `/usr` as `/.blixard`.
+///
+/// Each image has them, and a host passes its own to each guest that it starts. So the scripts must also work with the
+/// programs of all earlier images, and with the seed disks of all earlier hosts.
+pub const INIT_SCRIPTS: [(&str, &str); 14] = [
+    ("init", include_str!("files/init.sh")),
+    ("config", include_str!("files/config.sh")),
+    ("network", include_str!("files/network.sh")),
+    ("volumes", include_str!("files/volumes.sh")),
+    ("shares", include_str!("files/shares.sh")),
+    ("health", include_str!("files/health.sh")),
+    ("dhcp", include_str!("files/dhcp.sh")),
+    ("login", include_str!("files/login.sh")),
+    ("enter", include_str!("files/enter.sh")),
+    ("in-workload", include_str!("files/in-workload.sh")),
+    ("shell", include_str!("files/shell.sh")),
+    ("as-user", include_str!("files/as-user.sh")),
+    ("sftp", include_str!("files/sftp.sh")),
+    ("stop", include_str!("files/stop.sh")),
 ];
 const ACCOUNTS: [(&str, &str); 3] = [
     (
@@ -64,8 +68,11 @@ const ACCOUNTS: [(&str, &str); 3] = [
     ("usr/share/passwd", "root:*:0:0::/:/bin/sh\n"),
     ("usr/share/group", "root:*:0:\n"),
 ];
-const LINKS: [(&str, &str); 6] = [
+const LINKS: [(&str, &str); 8] = [
     ("bin", "usr/bin"),
+    ("sbin", "usr/sbin"),
+    // The kernel runs it to load a module on demand.
+    ("usr/sbin/modprobe", "../bin/busybox"),
     ("lib", "usr/lib"),
     ("lib64", "usr/lib64"),
     ("usr/bin/sh", "busybox"),
@@ -139,18 +146,22 @@ impl Runtime {
             ("etc/ssh/sshd_config", sshd_config.as_str()),
             ("etc/workload", settings),
         ];
-        for (files, mode) in [
-            (&ACCOUNTS[..], 0o644),
-            (&configs[..], 0o644),
-            (&SCRIPTS[..], 0o755),
-        ] {
-            for (path, text) in files {
-                let extent = spool.add(&mut text.as_bytes(), text.len() as u64)?;
-                tree.add(path, system_inode(mode, Kind::File(extent)))?;
-            }
+        for (path, text) in ACCOUNTS.into_iter().chain(configs) {
+            tree.add(path, system_file(0o644, text, spool)?)?;
+        }
+        for (name, text) in INIT_SCRIPTS {
+            tree.add(
+                &format!("usr/libexec/{name}"),
+                system_file(0o755, text, spool)?,
+            )?;
         }
         Ok(tree)
     }
+}
+
+fn system_file(mode: u16, text: &str, spool: &mut Spool) -> anyhow::Result<Inode> {
+    let extent = spool.add(&mut text.as_bytes(), text.len() as u64)?;
+    Ok(system_inode(mode, Kind::File(extent)))
 }
 
 fn system_inode(mode: u16, kind: Kind) -> Inode {
@@ -174,6 +185,7 @@ fn recipe() -> String {
         build::EARLY_INIT,
         &build::MODULES.concat(),
         &build::VOLUME_MODULES.concat(),
+        &modules::ON_DEMAND.concat(),
     ];
     Digest::of(parts.concat().as_bytes()).to_string()
 }

@@ -11,6 +11,7 @@ use serde_json::json;
 use crate::folder::replace_file;
 use crate::launch::{Launch, NetworkCard};
 use crate::spec::Seed;
+use crate::workload::REPLACE_INIT;
 
 /// Size of the seed disk. It exceeds the largest user data, keys and files that a spec may have.
 pub(crate) const SEED_BYTES: usize = 1 << 20;
@@ -32,8 +33,16 @@ pub(crate) fn write(path: &Path, seed: &Seed, launch: &Launch) -> io::Result<()>
         // The init of a container reads no YAML.
         let volume = fatfs::FileSystem::new(Cursor::new(&mut disk), fatfs::FsOptions::new())?;
         let root = volume.root_dir();
-        root.create_file("workload")?
-            .write_all(workload.assignments(&seed.files).as_bytes())?;
+        let mut script =
+            workload.assignments(&seed.files, network::card_lines(&launch.network_cards));
+        if !workload.init_scripts.is_empty() {
+            script.insert_str(0, REPLACE_INIT);
+            let folder = root.create_dir("init")?;
+            for (name, text) in workload.init_scripts {
+                folder.create_file(name)?.write_all(text.as_bytes())?;
+            }
+        }
+        root.create_file("workload")?.write_all(script.as_bytes())?;
         root.create_file("authority")?
             .write_all(authority.map(authority_line).unwrap_or_default().as_bytes())?;
     }

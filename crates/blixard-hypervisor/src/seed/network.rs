@@ -1,4 +1,5 @@
-//! Describes the cards of a guest in a LAN to cloud-init, which would otherwise configure only the first.
+//! Describes the cards of a guest in a LAN to cloud-init, which would otherwise configure only the first, and
+//! those of a container to its init.
 
 use blixard_core::MacAddress;
 use serde_json::{Map, Value, json};
@@ -8,6 +9,8 @@ use crate::launch::NetworkCard;
 /// Base of the metrics of the LANs' default routes. DHCP clients give the default route of the private network a metric
 /// of 100 or more, so the route of a LAN wins.
 const METRIC_FIRST: usize = 50;
+/// Metric of the routes of the main card of a container.
+const MAIN_METRIC: usize = 100;
 
 /// Returns cloud-init's network configuration in version 2, or `None` for a guest without a LAN.
 pub(super) fn config(cards: &[NetworkCard]) -> Option<String> {
@@ -52,4 +55,26 @@ fn ethernet(index: usize, card: &NetworkCard) -> (String, Value) {
         }
     }
     (name, ethernet)
+}
+
+/// Returns a line for each card of a container: its MAC address, the metric of its routes, and any static address with its gateway.
+pub(super) fn card_lines(cards: &[NetworkCard]) -> String {
+    let mut lines = String::new();
+    for (index, card) in cards.iter().enumerate() {
+        let mac = MacAddress(card.mac);
+        let Some(lan) = &card.lan else {
+            // The workload's own name gets the address of the first line.
+            lines.insert_str(0, &format!("{mac} {MAIN_METRIC}\n"));
+            continue;
+        };
+        lines += &format!("{mac} {}", METRIC_FIRST + index);
+        if let Some(address) = lan.address {
+            lines += &format!(" {address}");
+            if let Some(gateway) = lan.gateway {
+                lines += &format!(" {gateway}");
+            }
+        }
+        lines.push('\n');
+    }
+    lines
 }

@@ -9,12 +9,16 @@ ip address replace "$ip/${mask:-24}" dev "$interface"
 set -f
 set -- ${staticroutes:-${router:+default ${router%% *}}}
 while [ $# -ge 2 ]; do
-    ip route replace "$1" via "$2" dev "$interface"
+    ip route replace "$1" via "$2" dev "$interface" metric "$route_metric"
     shift 2
 done
+set +f
 
-# The workload has this file mounted, so it must be changed in place.
 {
     [ -z "${search:-$domain}" ] || echo "search ${search:-$domain}"
     for server in $dns; do echo "nameserver $server"; done
-} >/run/resolv.conf
+} >"/run/resolvers/$route_metric"
+
+# The names sort as text, so the private network with its metric 100 comes before the LANs. It knows the other VMs.
+# The workload has this file mounted, so it must be changed in place.
+awk '$1 != "search" || !has_search++' /run/resolvers/* >/run/resolv.conf

@@ -1,6 +1,17 @@
-# Runs the health check of the image, and keeps the result in a file that the node reads through the guest agent.
+# Runs the health check of the workload, and keeps the result in a file that the node reads through the guest agent.
 
 report() { echo "$1" >/run/health.new && mv /run/health.new /run/health; }
+
+# Lets the times that the VM has chosen replace those of the image. An image without a check has those of Docker.
+choose_check() {
+    start_period_s=$((${check_patience_s:-90} - ${check_retries:-3} * ${check_interval_s:-30}))
+    check_interval_s=${chosen_interval_s:-${check_interval_s:-30}}
+    check_start_interval_s=${chosen_start_interval_s:-${check_start_interval_s:-5}}
+    [ "$check_start_interval_s" -le "$check_interval_s" ] || check_start_interval_s=$check_interval_s
+    check_timeout_s=${chosen_timeout_s:-${check_timeout_s:-30}}
+    check_retries=${chosen_retries:-${check_retries:-3}}
+    check_patience_s=$((${chosen_start_period_s:-$start_period_s} + check_retries * check_interval_s))
+}
 
 # Runs the check once.
 passes() {

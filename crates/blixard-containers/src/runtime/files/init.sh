@@ -1,24 +1,34 @@
 #!/bin/sh
 # Prepares the guest, runs the workload, and powers the guest off when that has ended.
+#
+# The init of the image runs until it reads the seed disk. A host of release 0.5.0 or later then replaces all scripts by
+# its own, creates /run/init-of-host, and starts this script again.
 export PATH=/usr/sbin:/usr/bin
 . /usr/libexec/config
+. /usr/libexec/network
 . /usr/libexec/volumes
+. /usr/libexec/shares
 . /usr/libexec/health
 
 # Powers off. The node reads a failure from the last line.
 finish() {
     kill -KILL -1
-    sync
-    for volume in /run/volumes/*; do
-        [ ! -d "$volume" ] || mount -o remount,ro "$volume" 2>/dev/null
+    # A sync of all file systems could wait for ever for the server of a share.
+    for disk in /run/volumes/* /; do
+        [ ! -d "$disk" ] || { sync -f "$disk"; mount -o remount,ro "$disk" 2>/dev/null; }
     done
-    mount -o remount,ro /
     # No workload resets its colours in this way, so a client knows at once that the line end is not the workload's.
     printf '\033[0;0;0m\nblixard-init: %s\n' "${1:+failed: }${1:-the workload has ended}"
     # This waits until the serial port has sent everything.
     stty onlcr
-    exec poweroff -f
+    exec poweroff -n -f
 }
+
+# Fails unless the image has a file that the runtime of release 0.4.0 lacks. $2 names the setting that needs the file.
+require() {
+    [ -e "$1" ] || finish "$2 needs a newer runtime: update the VM with vm set --image REFERENCE --new-runtime"
+}
+require_modules() { require "/lib/modules/$(uname -r)/modules.dep" "$1"; }
 
 mount_system() {
     mount -t sysfs sysfs /sys &&
@@ -37,7 +47,6 @@ grow_root() {
 
 # Takes the VM's name, its settings and the keys for logins from the seed disk.
 read_seed() {
-    mount -t vfat -o ro /dev/vdb /run/seed || return 1
     name=$(sed -n 's/^local-hostname: "\([a-z0-9.-]*\)"$/\1/p' /run/seed/meta-data)
     {
         grep -Eo '(ssh|ecdsa|sk)-[a-z0-9@.-]+ [A-Za-z0-9+/=]+' /run/seed/meta-data
@@ -45,30 +54,35 @@ read_seed() {
     } >/root/.ssh/authorized_keys
     [ ! -f /run/seed/workload ] || . /run/seed/workload
     umount /run/seed
-
-    echo "$name" >/run/hostname
-    echo "$name" >/proc/sys/kernel/hostname
-    printf '127.0.0.1 localhost\n::1 localhost ip6-localhost ip6-loopback\n' >/run/hosts
 }
 
-start_network() {
+# Sets the defaults that workloads expect of the kernel, and then the sysctls of the VM.
+prepare_kernel() {
     # As under Docker, each user may listen on any port, and ping.
     echo 0 >/proc/sys/net/ipv4/ip_unprivileged_port_start
     echo '0 2147483647' >/proc/sys/net/ipv4/ping_group_range
-    : >/run/resolv.conf
-    ip link set lo up
-    [ -e /sys/class/net/eth0 ] || return 0
+    # Elasticsearch does not start with less than a quarter of this.
+    echo 1048576 >/proc/sys/vm/max_map_count
+    # The host gets back the space of deleted files.
+    mount -o remount,discard /
 
-    ip link set eth0 up
-    # Without an answer, the client keeps trying in the background, and the workload starts.
-    udhcpc -i eth0 -b -t 30 -T 1 -O staticroutes -x "hostname:$name" -s /usr/libexec/dhcp >/run/dhcp.log 2>&1
-    address=$(ip -4 -o address show dev eth0 | sed -n 's/.* inet \([0-9.]*\).*/\1/p')
-    echo "${address:-127.0.1.1} $name" >>/run/hosts
+    if [ -n "$is_privileged" ]; then
+        require_modules --privileged
+        modprobe tun || finish "cannot load the driver tun"
+        chmod 666 /dev/net/tun /dev/fuse
+    fi
+    while read -r key value; do
+        [ -z "$key" ] || sysctl -qw "$key=$value" || finish "cannot set the sysctl $key"
+    done <<END
+$sysctls
+END
 }
 
 # Writes the files from which the workload and the logins start.
 configure() {
     [ -z "$chosen_uid" ] || choose_user
+    [ -z "$has_init" ] || require /usr/bin/tini-static --init
+    choose_check
     config >/run/config.json
     printf 'set -- %s %s /usr/libexec/in-workload %s "$@"\n' "$login_env" "$added_login_env" "$login_folder" >/run/login
     echo "$stop_signal" >/run/stop-signal
@@ -114,18 +128,26 @@ run_workload() {
 
 # The kernel's errors explain why it has killed a workload.
 dmesg -n 4
-mount_system || finish "cannot mount the file systems of the kernel"
-acpid -l /run/acpid.log -p /run/acpid.pid || finish "cannot listen for the power button"
-grow_root
+if [ ! -e /run/init-of-host ]; then
+    mount_system || finish "cannot mount the file systems of the kernel"
+    acpid -l /run/acpid.log -p /run/acpid.pid || finish "cannot listen for the power button"
+    grow_root
+    mount -t vfat -o ro /dev/vdb /run/seed || finish "cannot read the seed disk"
+fi
 . /etc/workload
-read_seed || finish "cannot read the seed disk"
+read_seed
 [ -n "$entrypoint$command" ] || finish "the image names no command: give the VM one after --"
 [ -z "$volumes" ] || problem=$(mount_volumes) || finish "$problem"
+prepare_kernel
 start_network
+mount_shares
 configure
 start_services &
 run_workload
 
+if [ "$code" != 0 ] && [ -e /run/killed ]; then
+    finish "the workload did not stop in time"
+fi
 if [ "$code" = 0 ] || [ -e /run/stopping ]; then
     finish
 fi

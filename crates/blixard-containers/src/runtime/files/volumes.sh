@@ -60,7 +60,7 @@ mount_volume() {
         format "$device" >&2 || { echo "cannot format volume $1"; return 1; }
     fi
     mkdir -p "$top" "/run/mounts/$1"
-    mount -t ext4 "$device" "$top" >&2 || { echo "volume $1 is neither blank nor ext4"; return 1; }
+    mount -t ext4 -o discard "$device" "$top" >&2 || { echo "volume $1 is neither blank nor ext4"; return 1; }
     resize2fs "$device" >/run/resize.log 2>&1 || cat /run/resize.log >&2
 
     # The files that another system has put on the volume stay where they are.
@@ -72,7 +72,7 @@ mount_volume() {
 }
 
 mount_volumes() {
-    for module in /usr/lib/modules/*; do
+    for module in /usr/lib/modules/*.ko; do
         insmod "$module" >&2 || { echo "cannot load the driver $module"; return 1; }
     done
     printf %s "$volumes" | while read -r serial path; do

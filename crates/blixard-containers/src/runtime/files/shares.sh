@@ -1,0 +1,37 @@
+# Mounts the shares of file servers.
+
+# Takes the type, the source, the options and the folder. A server that does not answer would block for minutes.
+try_mount() { timeout -s KILL 30 mount -t "$1" -o "$3" "$2" "$4" >/run/share.log 2>&1; }
+
+mount_nfs() {
+    case ",$2" in
+    *,vers=* | *,nfsvers=*) try_mount nfs "$1" "nolock,$2" "$3" ;;
+    # The kernel does not negotiate the version. Version 3 has its locks in a service that the guest lacks.
+    *) try_mount nfs "$1" "vers=4.2,$2" "$3" || try_mount nfs "$1" "vers=4.0,$2" "$3" || try_mount nfs "$1" "vers=3,nolock,$2" "$3" ;;
+    esac
+}
+
+# Takes the number of a share, its type, its source and its options.
+mount_share() {
+    target=/run/shares/$1
+    mkdir -p "$target"
+    if [ "$2" = nfs ]; then
+        mount_nfs "$3" "$4" "$target"
+    else
+        try_mount cifs "$3" "iocharset=utf8,$4" "$target"
+    fi && return
+
+    # The log has no options, and so no password.
+    reason=$(sed -n '$s/.*: //p' /run/share.log)
+    finish "cannot mount $3: ${reason:-the server does not answer}"
+}
+
+# The seed disk has a call of mount_share for each share.
+mount_shares() {
+    [ -n "$shares" ] || return 0
+    require_modules "a share"
+    # mount resolves the name of the server.
+    ln -sf /run/resolv.conf /etc/resolv.conf
+    ln -sf /run/hosts /etc/hosts
+    eval "$shares"
+}
