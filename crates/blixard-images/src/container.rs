@@ -7,8 +7,19 @@ use blixard_core::Manifest;
 pub const SSH_PORT: u16 = 65022;
 
 /// Returns the kernel's command line for a container with this digest of its settings, which Docker calls its id.
-pub fn cmdline(id: &str) -> String {
+/// `volumes` are the folders that its image declares as `VOLUME`.
+pub fn cmdline(id: &str, volumes: &[String]) -> String {
     // `loglevel=3` hides the kernel's errors about hardware that a microvm lacks. The guest's init raises the level
     // again, so that later errors are shown.
-    format!("{}{id} loglevel=3", Manifest::CONTAINER_MARK)
+    let volumes = Manifest::volumes_argument(volumes);
+    format!("{}{id} loglevel=3 {volumes}", Manifest::CONTAINER_MARK)
+}
+
+/// Returns true for an import of the container with this id.
+pub fn has_id(manifest: &Manifest, id: &str) -> bool {
+    let Manifest::Kernel { cmdline, .. } = manifest else {
+        return false;
+    };
+    let first = cmdline.split(' ').next().unwrap_or_default();
+    first.strip_prefix(Manifest::CONTAINER_MARK) == Some(id)
 }

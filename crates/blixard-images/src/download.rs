@@ -222,7 +222,13 @@ pub(crate) fn explained(
     else {
         return error;
     };
+    let about_registry = match (&remote.session, cause) {
+        (Some(session), Cause::Status(StatusCode::TOO_MANY_REQUESTS)) => Some(session.if_limited()),
+        (Some(session), Cause::Other) if !can_continue => Some(session.if_unreachable()),
+        _ => None,
+    };
     let next_step = match cause {
+        _ if let Some(advice) = &about_registry => advice.as_str(),
         Cause::Status(StatusCode::NOT_FOUND | StatusCode::GONE) => &remote.if_missing,
         Cause::Status(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) => match &remote.session {
             Some(session) => &session.if_refused,

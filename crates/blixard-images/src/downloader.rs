@@ -61,6 +61,8 @@ pub struct Downloader {
     /// Folders of the node that downloads. With `None`, a user downloads, and all files go to that user's cache.
     node: Option<NodeFolders>,
     is_allowed: Option<Arc<dyn Fn(SocketAddr) -> bool + Send + Sync>>,
+    /// Registries that may lack HTTPS, although they are not on loopback.
+    plain_http_registries: Vec<String>,
     observer: Arc<dyn Fn(Event<'_>) + Send + Sync>,
 }
 
@@ -76,6 +78,7 @@ impl Downloader {
         Self {
             node: None,
             is_allowed: None,
+            plain_http_registries: Vec::new(),
             observer: Arc::new(observer),
         }
     }
@@ -96,6 +99,18 @@ impl Downloader {
     ) -> Self {
         self.is_allowed = Some(Arc::new(is_allowed));
         self
+    }
+
+    /// Pulls from these registries with plain HTTP if they lack HTTPS. Each is `HOST` or `HOST:PORT`.
+    #[must_use]
+    pub fn with_plain_http_for(mut self, registries: Vec<String>) -> Self {
+        self.plain_http_registries = registries;
+        self
+    }
+
+    pub(crate) fn allows_plain_http(&self, registry: &str) -> bool {
+        let mut listed = self.plain_http_registries.iter();
+        listed.any(|listed| listed.eq_ignore_ascii_case(registry))
     }
 
     pub(crate) fn is_of_user(&self) -> bool {

@@ -167,6 +167,14 @@ impl Library {
         Address::parse(&value).context(place).map(Some)
     }
 
+    /// Returns the registries from which the user allows pulls with plain HTTP.
+    ///
+    /// # Errors
+    /// When the user's file cannot be read.
+    pub fn plain_http_registries(&self) -> anyhow::Result<Vec<String>> {
+        Ok(self.own_list()?.plain_http_registries)
+    }
+
     /// Returns all entries.
     ///
     /// # Errors

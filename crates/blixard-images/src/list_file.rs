@@ -15,6 +15,7 @@ use crate::secrets::without_secrets;
 struct RawList {
     include: Vec<Spanned<String>>,
     debian_mirror: Option<Spanned<String>>,
+    plain_http_registries: Vec<String>,
     images: BTreeMap<ImageName, RawEntry>,
 }
 
@@ -65,6 +66,8 @@ pub(crate) struct List {
     pub(crate) include: Vec<Located>,
     /// URL of a Debian archive. Only the value in the user's own list counts.
     pub(crate) debian_mirror: Option<Located>,
+    /// Registries that may lack HTTPS. Only those in the user's own list count.
+    pub(crate) plain_http_registries: Vec<String>,
     pub(crate) images: BTreeMap<ImageName, Entry>,
 }
 
@@ -121,6 +124,7 @@ pub(crate) fn parse(text: &str, origin: &str) -> Result<List, ImageError> {
     Ok(List {
         include: raw.include.into_iter().map(located).collect(),
         debian_mirror: raw.debian_mirror.map(located),
+        plain_http_registries: raw.plain_http_registries,
         images,
     })
 }

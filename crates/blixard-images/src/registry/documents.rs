@@ -45,7 +45,8 @@ impl Digest {
         Self(HEXLOWER.encode(&hasher.finalize()))
     }
 
-    pub(super) fn hex(&self) -> &str {
+    /// Returns the hash in hexadecimal digits.
+    pub fn hex(&self) -> &str {
         &self.0
     }
 }
@@ -86,6 +87,18 @@ pub struct Descriptor {
     pub(super) digest: Digest,
     pub(super) size: u64,
     platform: Option<Platform>,
+}
+
+impl Descriptor {
+    /// Returns the digest of the content.
+    pub fn digest(&self) -> &Digest {
+        &self.digest
+    }
+
+    /// Returns true if an index names the platform of this entry.
+    pub fn has_platform(&self) -> bool {
+        self.platform.is_some()
+    }
 }
 
 #[derive(Debug, Deserialize)]
@@ -160,7 +173,10 @@ impl Document {
 
 /// Returns the entry of an index for an architecture. Among variants, the lowest wins, because it runs on the most
 /// CPUs.
-pub(super) fn choose(
+///
+/// # Errors
+/// When no entry fits.
+pub fn choose(
     entries: &[Descriptor],
     architecture: Architecture,
 ) -> Result<&Descriptor, ImageError> {

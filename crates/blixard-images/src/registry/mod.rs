@@ -26,7 +26,7 @@ use crate::downloader::Downloader;
 use crate::error::ImageError;
 use crate::http::{self, ATTEMPTS_MAX, Cause, DownloadResponse, Http, RequestError};
 use crate::session::Session;
-pub use documents::{Descriptor, Digest, Document, unusable};
+pub use documents::{Descriptor, Digest, Document, choose, unusable};
 pub use reference::Reference;
 
 /// Most documents on the way to a manifest. An index may list another index.
@@ -53,6 +53,8 @@ pub struct Layers {
 struct Repository {
     downloader: Downloader,
     http: Http,
+    /// True if the user's settings allow plain HTTP for the registry.
+    is_listed: bool,
     /// URL of the repository, without a slash at its end.
     url: String,
     session: Arc<Session>,
@@ -96,9 +98,9 @@ pub async fn find(
 }
 
 impl RemoteImage {
-    /// Returns true if the requests for the image use a login of the user.
-    pub fn has_login(&self) -> bool {
-        self.repository.session.has_login()
+    /// Returns true if the requests for the image use a login of the user, or the user's consent to plain HTTP.
+    pub fn needs_user(&self) -> bool {
+        self.repository.session.has_login() || self.repository.is_listed
     }
 
     /// Downloads and verifies the layers.
@@ -142,11 +144,14 @@ impl Repository {
     async fn open(downloader: &Downloader, reference: &Reference) -> anyhow::Result<Self> {
         let http = Http::new(downloader, false)?;
         let server = reference.server();
-        let is_plain = reference.is_on_loopback() && !has_tls(&http, &reference.address()?).await;
+        let is_listed = downloader.allows_plain_http(reference.registry());
+        let is_plain = (is_listed || reference.is_on_loopback())
+            && !has_tls(&http, &reference.address()?).await;
         let scheme = if is_plain { "http" } else { "https" };
         Ok(Self {
             downloader: downloader.clone(),
             http,
+            is_listed,
             url: format!("{scheme}://{server}/v2/{}", reference.repository()),
             session: Arc::new(Session::new(
                 downloader,

@@ -1,4 +1,5 @@
 //! Finds the login that `docker login` has stored for a registry, in Docker's file or through its credential program.
+//! Without one, the login of `podman login` counts.
 
 use std::time::Duration;
 
@@ -22,16 +23,10 @@ pub(super) async fn find(downloader: &Downloader, registry: &str) -> Option<Dock
         return None;
     }
 
-    let key = if registry == DOCKER_HUB {
-        DOCKER_HUB_KEY
-    } else {
-        registry
-    };
-    let key = key.to_owned();
-
     // This is a plain thread, because Tokio's shutdown would wait for a blocking task whose credential program hangs.
     let (sender, found) = oneshot::channel();
-    std::thread::spawn(move || sender.send(docker_credential::get_credential(&key)));
+    let name = registry.to_owned();
+    std::thread::spawn(move || sender.send(read(&name)));
 
     let reason = match tokio::time::timeout(PROGRAM_TIMEOUT, found).await {
         Ok(Ok(Ok(login))) => return Some(login),
@@ -42,6 +37,17 @@ pub(super) async fn find(downloader: &Downloader, registry: &str) -> Option<Dock
         "warning: Docker's login for {registry} is left out: {reason}"
     ));
     None
+}
+
+fn read(registry: &str) -> Result<DockerCredential, CredentialRetrievalError> {
+    let key = if registry == DOCKER_HUB {
+        DOCKER_HUB_KEY
+    } else {
+        registry
+    };
+    // A failure of Docker's credential program matters more than a missing file of Podman.
+    docker_credential::get_credential(key)
+        .or_else(|error| docker_credential::get_podman_credential(registry).map_err(|_| error))
 }
 
 /// Describes a failure, unless there is just no login. The output of a program may have a secret, so it stays hidden.

@@ -58,6 +58,26 @@ impl Session {
         }
     }
 
+    /// Returns the advice for the case that the registry limits the number of pulls.
+    pub(crate) fn if_limited(&self) -> String {
+        if self.has_login() {
+            return "the registry limits the pulls of your account: try again later".to_owned();
+        }
+        format!(
+            "the registry limits pulls without a login: try again later, or run `docker login {}` and then this import",
+            self.registry
+        )
+    }
+
+    /// Returns the advice for the case that no connection to the registry succeeds.
+    pub(crate) fn if_unreachable(&self) -> String {
+        format!(
+            "check the name, and `https_proxy` if this host needs a proxy; a registry without HTTPS needs the line \
+             `plain_http_registries = [\"{}\"]` in images.toml",
+            self.registry
+        )
+    }
+
     /// Returns true if the registry has asked for a login, and the user has one.
     pub(crate) fn has_login(&self) -> bool {
         matches!(self.login.get(), Some(Some(_)))
