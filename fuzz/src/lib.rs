@@ -8,6 +8,7 @@
 //! - It rejects that encoding with one more byte, unless the format has no end.
 
 mod checks;
+mod compose;
 mod containers;
 mod dashboard;
 mod examples;
@@ -116,6 +117,14 @@ pub const TARGETS: &[Target] = &[
         decode: node::command,
         examples: examples::commands,
         check_accepted: checks::command,
+        ..PLAIN
+    },
+    Target {
+        name: "compose",
+        decode: compose::translate,
+        examples: compose::examples,
+        memory_use: Memory::Bytes(blixard_client::internal::decoders::MEMORY_BYTES_MAX),
+        has_end: false,
         ..PLAIN
     },
     Target {

@@ -169,6 +169,7 @@ fn truncated_examples_are_rejected_unless_the_format_is_open_ended() {
     // All other formats contain their length or close what they open.
     let open_ended = [
         "backup_list",
+        "compose",
         "config",
         "container_layer",
         "disk",
