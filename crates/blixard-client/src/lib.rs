@@ -36,12 +36,14 @@
 mod apply;
 mod attachment;
 mod cluster;
+mod compose;
 mod error;
 mod host_entries;
 mod hosts;
 pub mod import;
 #[doc(hidden)]
 pub mod internal;
+mod local_file;
 mod network;
 mod operation;
 mod protections;

@@ -7,7 +7,7 @@
 use std::time::{Duration, Instant};
 
 use blixard_api::{Client, ClientError, ErrorCode, FaultKind, VmView};
-use blixard_core::{Desired, Power, VmId, VmName};
+use blixard_core::{Desired, Power, VmId, VmName, VmPhase, WorkloadHealth};
 use futures::{StreamExt, pin_mut};
 
 use crate::cluster::{ClusterClient, Progress};
@@ -62,8 +62,32 @@ fn phase_and_reason(view: &VmView) -> String {
 pub enum Goal {
     /// The state that this request asked for.
     Settled(Desired),
+    /// The start that this request asked for, and a state of the container's workload after that.
+    Ready(Desired, Readiness),
     /// The VM is deleted.
     Gone,
+}
+
+/// State of a container's workload.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Readiness {
+    /// The VM runs, or the workload has ended with code 0.
+    Started,
+    /// The health check has passed.
+    Healthy,
+    /// The workload has ended with code 0.
+    Completed,
+    /// The workload is healthy, runs without a health check, or has ended with code 0. It has not failed in this run.
+    Working,
+}
+
+impl Goal {
+    fn desired(self) -> Option<Desired> {
+        match self {
+            Self::Settled(desired) | Self::Ready(desired, _) => Some(desired),
+            Self::Gone => None,
+        }
+    }
 }
 
 /// Meaning of a view for a goal.
@@ -85,7 +109,7 @@ fn sort_key(desired: &Desired) -> (bool, u64, bool) {
 
 /// Compares a view with the goal.
 pub fn evaluate(goal: Goal, view: &VmView) -> WaitOutcome {
-    let Goal::Settled(asked) = goal else {
+    let Some(asked) = goal.desired() else {
         return WaitOutcome::Wait;
     };
     let desired = &view.desired;
@@ -104,6 +128,12 @@ pub fn evaluate(goal: Goal, view: &VmView) -> WaitOutcome {
         };
         return WaitOutcome::Failed(format!("another request {verb} it"));
     }
+    if let Goal::Ready(_, readiness) = goal
+        && view.observed_run >= desired.run
+        && let Some(outcome) = evaluate_workload(readiness, view)
+    {
+        return outcome;
+    }
     match view.settled() {
         None => WaitOutcome::Wait,
         Some(Ok(()))
@@ -114,6 +144,39 @@ pub fn evaluate(goal: Goal, view: &VmView) -> WaitOutcome {
         Some(Ok(())) => WaitOutcome::Done,
         Some(Err(reason)) => WaitOutcome::Failed(reason),
     }
+}
+
+/// Compares the present run of a container with the goal. Returns `None` if the phase of the VM decides.
+fn evaluate_workload(readiness: Readiness, view: &VmView) -> Option<WaitOutcome> {
+    use Readiness::{Completed, Healthy, Started, Working};
+
+    let options = &view.options;
+    let phase = VmPhase::from_word(&view.phase)?;
+    // The guest has stopped although no user asked for that.
+    let has_succeeded = phase == VmPhase::Stopped
+        && !view.retrying
+        && !options.is_paused
+        && options.moving_to.is_none();
+    let failure = match (readiness, phase) {
+        (Healthy, _) if has_succeeded => "its workload has ended",
+        _ if has_succeeded => return Some(WaitOutcome::Done),
+        (Completed, VmPhase::Running) => return Some(WaitOutcome::Wait),
+        (Started | Completed, _) => return None,
+
+        // A restart policy would repeat a broken workload until the time limit.
+        (_, VmPhase::Failed) => view.reason.as_deref().unwrap_or("it has failed"),
+        (Working, _) if view.restarts > 0 => "its workload has ended, and was restarted",
+        (_, VmPhase::Running) => match options.health {
+            Some(WorkloadHealth::Healthy) => return Some(WaitOutcome::Done),
+            Some(WorkloadHealth::Unhealthy) => "its health check fails",
+            // A node reports the health before the rest of a guest's report. So this guest has no check.
+            None if view.guest.is_some() && readiness == Working => return Some(WaitOutcome::Done),
+            None if view.guest.is_some() => "it has no health check",
+            _ => return Some(WaitOutcome::Wait),
+        },
+        _ => return None,
+    };
+    Some(WaitOutcome::Failed(failure.to_owned()))
 }
 
 /// Reason why waiting ended.
@@ -160,11 +223,15 @@ pub struct VmWait {
 
 impl VmWait {
     fn of(vm: &VmView, goal: Goal, timeout: Duration) -> Self {
+        Self::within(vm, goal, TimeLimit::chosen(timeout))
+    }
+
+    pub(crate) fn within(vm: &VmView, goal: Goal, limit: TimeLimit) -> Self {
         Self {
             name: vm.name.clone(),
             id: vm.id,
             goal,
-            limit: TimeLimit::chosen(timeout),
+            limit,
         }
     }
 
@@ -236,6 +303,9 @@ impl VmWait {
             Goal::Gone => "is not deleted",
             Goal::Settled(desired) if desired.power == Power::On => "does not run",
             Goal::Settled(_) => "is not stopped",
+            Goal::Ready(_, Readiness::Started) => "does not run",
+            Goal::Ready(_, Readiness::Healthy | Readiness::Working) => "is not healthy",
+            Goal::Ready(_, Readiness::Completed) => "has not ended",
         };
         let message = format!("VM {name} {missed} after {limit}: {state}");
         let next_step = format!(
@@ -246,11 +316,11 @@ impl VmWait {
 
     /// Returns the reason why a VM cannot start, if waiting will not help and a user has to change something.
     async fn lasting_obstacle(&self, client: &Client, view: &VmView) -> Option<String> {
-        let Goal::Settled(Desired {
+        let Desired {
             power: Power::On,
             run,
             ..
-        }) = self.goal
+        } = self.goal.desired()?
         else {
             return None;
         };
@@ -299,7 +369,7 @@ impl VmWait {
                 }
                 Err(ClientError::Fault(fault)) if fault.kind == FaultKind::NotFound => {
                     // A node that lags may not know a VM that was just created, so "not found" is not final at first.
-                    let may_be_new = matches!(self.goal, Goal::Settled(_)) && last.is_none();
+                    let may_be_new = self.goal.desired().is_some() && last.is_none();
                     if !may_be_new || begun.elapsed() > UNKNOWN_MAX {
                         return Ok(End::Gone);
                     }
@@ -370,6 +440,47 @@ mod tests {
             ..view(phase)
         };
         evaluate(Goal::Settled(asked), &view)
+    }
+
+    #[test]
+    fn each_readiness_has_its_own_states() {
+        use Readiness::{Completed, Healthy, Started, Working};
+
+        let with_health = |health| {
+            let mut running = view("running");
+            running.options.health = Some(health);
+            running
+        };
+        let mut unchecked = view("running");
+        unchecked.guest = Some(Default::default());
+        let mut restarting = view("failed");
+        restarting.retrying = true;
+        let mut earlier_run = with_health(WorkloadHealth::Healthy);
+        earlier_run.observed_run = 0;
+
+        for (view, expected) in [
+            (view("running"), "done wait wait wait"),
+            (with_health(WorkloadHealth::Starting), "done wait wait wait"),
+            (with_health(WorkloadHealth::Healthy), "done done wait done"),
+            (
+                with_health(WorkloadHealth::Unhealthy),
+                "done failed wait failed",
+            ),
+            (unchecked, "done failed wait done"),
+            (view("stopped"), "done failed done done"),
+            (view("failed"), "failed failed failed failed"),
+            (restarting, "wait failed wait failed"),
+            (earlier_run, "wait wait wait wait"),
+        ] {
+            let outcomes = [Started, Healthy, Completed, Working].map(|readiness| {
+                match evaluate(Goal::Ready(view.desired, readiness), &view) {
+                    WaitOutcome::Done => "done",
+                    WaitOutcome::Wait => "wait",
+                    WaitOutcome::Failed(_) => "failed",
+                }
+            });
+            assert_eq!(outcomes.join(" "), expected, "{view:?}");
+        }
     }
 
     #[test]

@@ -2,18 +2,19 @@
 //!
 //! Errors name line and column, and never show the lines around them, because user data may hold passwords.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use anyhow::{bail, ensure};
+use anyhow::{Context, bail, ensure};
 use blixard_core::limits::{LABEL_VALUE_CHARS_MAX, TEXT_PATTERN};
 use blixard_core::{
-    ImageId, ImageName, LanDefinition, Policy, Project, ProjectName, SignOnRule, VmDefinition,
-    VolumeDefinition,
+    ConfigSource, ImageId, ImageName, LanDefinition, Policy, Project, ProjectName, SignOnRule,
+    VmDefinition, VolumeDefinition,
 };
+use blixard_images::registry::Reference;
 use blixard_runtime::text::{decode_text, with_line_feeds};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -23,9 +24,11 @@ use super::document::{Document, GrantEntry};
 use super::names;
 use super::yaml::{self, UnknownTag, line_of_folded_script};
 use crate::attachment::AttachmentEntry;
+use crate::compose::{Service, Stack};
 use crate::error::{Error, Failure, FailureKind};
 use crate::host_entries::{DeviceEntry, PoolEntry};
 use crate::hosts::Directory;
+use crate::local_file::LocalFile;
 use crate::text::clean;
 
 /// Largest file: more than 100,000 VMs without user data.
@@ -96,7 +99,7 @@ pub struct ImageEntry {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<ImageId>,
     /// Disk to import if the cluster has no image of this name: a path from the folder of this file, a URL, or a name
-    /// that `blixard image search` lists.
+    /// that `blixard image search` lists. It may also be a reference to a container, whose change updates its VMs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub from: Option<String>,
     /// SHA-256 or SHA-512 hash of the download, or the URL of a list of hashes.
@@ -133,38 +136,64 @@ pub struct ClusterFile {
     pub(super) lists_vms: bool,
     /// True while VMs have placeholders for the hosts that they name.
     pub(super) has_unresolved_hosts: bool,
+    /// Reference for each placeholder that a VM has as its image.
+    pub(super) references: BTreeMap<ImageName, Reference>,
+    /// Local file for each placeholder among the config files of a VM.
+    local_files: BTreeMap<ConfigSource, LocalFile>,
+    /// Content of those files, if they were read.
+    local_texts: BTreeMap<ConfigSource, String>,
+    /// The Compose project from which the VMs come. Its services have the order of `vms`.
+    pub(super) stack: Option<Stack>,
     /// Number of tabs that were replaced at the start of each line.
     tabs: Vec<usize>,
     /// Content of the file, for a second reading with the names of the hosts.
     text: String,
 }
 
-/// Reads a file. Its absolute path marks its VMs, unless it has a `project`.
-pub fn read_path(path: &Path) -> anyhow::Result<ClusterFile> {
-    let name = path.display().to_string();
-    let opened = path
-        .canonicalize()
-        .or_else(|_| std::path::absolute(path))
-        .and_then(|whole| Ok((File::open(path)?, whole)));
-    let (file, whole) = opened.map_err(|error| Failure::input(format!("open {name}: {error}")))?;
-    let mut source = read_stream(&name, &file)?;
-
-    // A pipe, as in `-f <(command)`, has the same path for every content.
-    if file.metadata().is_ok_and(|metadata| metadata.is_file()) && !whole.starts_with("/dev") {
-        source.folder = whole.parent().unwrap_or(&whole).to_owned();
-        source.project.get_or_insert_with(|| project_of(&whole));
-    }
-    Ok(source)
+/// Content of a file before it is parsed.
+pub(super) struct FileText {
+    /// Name of the file in messages.
+    pub(super) name: String,
+    pub(super) text: String,
+    /// Absolute path of the file. `None` for a stream.
+    pub(super) path: Option<PathBuf>,
 }
 
-/// Reads a file that has no path. Errors call it `name`.
-pub fn read_stream(name: &str, content: impl Read) -> anyhow::Result<ClusterFile> {
-    ClusterFile::decode(name, &read_text(content, name)?, None)
+impl FileText {
+    pub(super) fn of_path(path: &Path) -> anyhow::Result<Self> {
+        let name = path.display().to_string();
+        let opened = path
+            .canonicalize()
+            .or_else(|_| std::path::absolute(path))
+            .and_then(|whole| Ok((File::open(path)?, whole)));
+        let (file, whole) =
+            opened.map_err(|error| Failure::input(format!("open {name}: {error}")))?;
+        let mut read = Self::of_stream(&name, &file)?;
+
+        // A pipe, as in `-f <(command)`, has the same path for every content.
+        if file.metadata().is_ok_and(|metadata| metadata.is_file()) && !whole.starts_with("/dev") {
+            read.path = Some(whole);
+        }
+        Ok(read)
+    }
+
+    /// Reads a file that has no path. Errors call it `name`.
+    pub(super) fn of_stream(name: &str, content: impl Read) -> anyhow::Result<Self> {
+        Ok(Self {
+            name: name.to_owned(),
+            text: read_text(content, name)?,
+            path: None,
+        })
+    }
 }
 
 /// Returns true if the plan for a file needs the names of the hosts.
 pub fn names_hosts(file: &ClusterFile) -> bool {
-    file.has_unresolved_hosts || !file.pools.is_empty() || !file.devices.is_empty()
+    let mut services = file.stack.iter().flat_map(|stack| &stack.services);
+    services.any(|service| service.host.is_some() || service.publish_on.is_some())
+        || file.has_unresolved_hosts
+        || !file.pools.is_empty()
+        || !file.devices.is_empty()
 }
 
 impl ClusterFile {
@@ -174,7 +203,9 @@ impl ClusterFile {
     /// # Errors
     /// Fails if the file cannot be read or has a mistake. The error names line and column.
     pub fn read(path: impl AsRef<Path>) -> Result<Self, Error> {
-        read_path(path.as_ref()).map_err(Error::new)
+        FileText::of_path(path.as_ref())
+            .and_then(Self::of_text)
+            .map_err(Error::new)
     }
 
     /// Reads the content of a file. Errors call the file `name`. Pruning needs a `project` in such a file.
@@ -209,13 +240,11 @@ impl ClusterFile {
         self.check_names()
     }
 
-    fn decode(name: &str, original: &str, hosts: Option<&Arc<Directory>>) -> anyhow::Result<Self> {
-        let (text, tabs) = normalized(original);
-        let name = name.to_owned();
-        let folder = PathBuf::from(".");
-        let mut source = Self {
-            name,
-            folder,
+    /// Returns a file without entries.
+    fn named(name: &str) -> Self {
+        Self {
+            name: name.to_owned(),
+            folder: PathBuf::from("."),
             project: None,
             projects: Vec::new(),
             grants: Vec::new(),
@@ -230,8 +259,104 @@ impl ClusterFile {
             vms: Vec::new(),
             lists_vms: false,
             has_unresolved_hosts: false,
+            references: BTreeMap::new(),
+            local_files: BTreeMap::new(),
+            local_texts: BTreeMap::new(),
+            stack: None,
+            tabs: Vec::new(),
+            text: String::new(),
+        }
+    }
+
+    /// Parses a file, and reads the local files that it names. Its absolute path marks its VMs, unless it has a
+    /// `project`.
+    pub(super) fn of_text(read: FileText) -> anyhow::Result<Self> {
+        let mut source = Self::decode(&read.name, &read.text, None)?;
+        if let Some(whole) = &read.path {
+            source.folder = whole.parent().unwrap_or(whole).to_owned();
+            source.project.get_or_insert_with(|| project_of(whole));
+        }
+        for (placeholder, file) in &source.local_files {
+            let text = file
+                .read(&source.folder)
+                .with_context(|| read.name.clone())?;
+            source.local_texts.insert(placeholder.clone(), text);
+        }
+        Ok(source)
+    }
+
+    /// Returns the file for the translation of a Compose project.
+    pub(super) fn of_stack(name: &str, folder: PathBuf, stack: Stack) -> Self {
+        let definitions = stack
+            .services
+            .iter()
+            .map(|service| service.definition.clone());
+        Self {
+            folder,
+            project: Some(format!("compose:{}", stack.name)),
+            vms: definitions
+                .map(|vm| Spanned::new(vm, Location::UNKNOWN, Location::UNKNOWN))
+                .collect(),
+            lists_vms: true,
+            stack: Some(stack),
+            ..Self::named(name)
+        }
+    }
+
+    /// Turns the placeholders of local files into inline files.
+    pub(super) fn inline_local_files(&mut self) -> anyhow::Result<()> {
+        for index in 0..self.vms.len() {
+            let first_boot = &mut self.vms[index].value.first_boot;
+            let local = first_boot
+                .files
+                .extract_if(.., |source| self.local_files.contains_key(source));
+            for source in Vec::from_iter(local) {
+                let path = &source.path;
+                let problem = match self.local_texts.get(&source) {
+                    // A program may parse the text of a user who must not read the program's files.
+                    None => format!("{path} names a local file, which needs `ClusterFile::read`"),
+                    Some(text) => {
+                        match first_boot.inline_files.insert(path.clone(), text.clone()) {
+                            Some(_) => format!("a second file has the path {path}"),
+                            None => continue,
+                        }
+                    }
+                };
+                bail!(Failure::input(format!(
+                    "{}: {problem}",
+                    self.position_of_vm(index)
+                )));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the service of a Compose project from which the VM with this index comes.
+    pub(super) fn service(&self, index: usize) -> Option<&Service> {
+        self.stack.as_ref()?.services.get(index)
+    }
+
+    pub(super) fn position_of_vm(&self, index: usize) -> String {
+        match self.service(index) {
+            Some(service) => service.position.clone(),
+            None => self.position(self.vms[index].referenced),
+        }
+    }
+
+    pub(super) fn position_of_volume(&self, volume: &Spanned<VolumeDefinition>) -> String {
+        let mut translated = self.stack.iter().flat_map(|stack| &stack.volumes);
+        match translated.find(|other| other.name == volume.value.name.base()) {
+            Some(translated) => translated.position.clone(),
+            None => self.position(volume.referenced),
+        }
+    }
+
+    fn decode(name: &str, original: &str, hosts: Option<&Arc<Directory>>) -> anyhow::Result<Self> {
+        let (text, tabs) = normalized(original);
+        let mut source = Self {
             tabs,
             text: original.to_owned(),
+            ..Self::named(name)
         };
         if text
             .lines()
@@ -245,10 +370,12 @@ impl ClusterFile {
         }
 
         let text = yaml::with_empty_collections(&text).map_err(|tag| source.tag_error(&tag))?;
-        let (documents, has_placeholder) = names::with_directory(hosts, || {
+        let (documents, placeholders) = names::with_directory(hosts, || {
             serde_saphyr::from_multiple_with_options(&text, options_for(&text))
         });
-        source.has_unresolved_hosts = has_placeholder;
+        source.has_unresolved_hosts = placeholders.has_host;
+        source.references = placeholders.references;
+        source.local_files = placeholders.local_files;
         let documents = documents.map_err(|error| source.syntax_error(&error, &text))?;
         source.add_documents(documents)?;
         source.check_scripts(&text)?;

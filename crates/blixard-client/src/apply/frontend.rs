@@ -4,10 +4,13 @@ use std::path::Path;
 
 use anyhow::bail;
 use blixard_api::Client;
-use blixard_core::ImageName;
+use blixard_core::{Architecture, ImageName};
+use blixard_images::Downloader;
+use blixard_images::registry::Reference;
 
 use crate::cluster::ClusterClient;
 use crate::error::{Failure, FailureKind};
+use crate::import::{Importer, Purpose};
 use crate::wait::VmWait;
 
 /// Origin of an image, as a file names it.
@@ -39,11 +42,28 @@ pub trait Frontend {
         is_data: bool,
     ) -> anyhow::Result<()>;
 
+    /// Returns the downloader with which a plan asks registries.
+    fn downloader(&self) -> Downloader;
+
+    /// Imports an image from a registry.
+    async fn pull_image(
+        &self,
+        client: &Client,
+        name: &ImageName,
+        reference: &Reference,
+        architecture: Architecture,
+    ) -> anyhow::Result<()>;
+
+    /// Returns when the user interrupts the program.
+    async fn interruption(&self) -> anyhow::Result<()> {
+        std::future::pending().await
+    }
+
     /// Waits for a VM.
     async fn wait_for_vm(&self, cluster: &ClusterClient, wait: &VmWait) -> anyhow::Result<()>;
 }
 
-/// A program that uses the stable API. It imports its images before it applies a file.
+/// A program that uses the stable API. Before it applies a file, it imports each image that is not in a registry.
 pub(super) struct Unattended;
 
 impl Frontend for Unattended {
@@ -60,6 +80,23 @@ impl Frontend for Unattended {
         _: bool,
     ) -> anyhow::Result<()> {
         self.check_image(source)
+    }
+
+    fn downloader(&self) -> Downloader {
+        Downloader::new(|_| {})
+    }
+
+    async fn pull_image(
+        &self,
+        client: &Client,
+        name: &ImageName,
+        reference: &Reference,
+        architecture: Architecture,
+    ) -> anyhow::Result<()> {
+        Importer::new(client, |_| {})
+            .import_reference(name, reference, Purpose::BootOn(architecture))
+            .await
+            .map(drop)
     }
 
     async fn wait_for_vm(&self, cluster: &ClusterClient, wait: &VmWait) -> anyhow::Result<()> {

@@ -4,7 +4,7 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::Context;
-use blixard_api::ErrorCode;
+use blixard_api::{ErrorCode, ImageView};
 use blixard_core::{ImageId, ImageName, ProjectName};
 
 use super::file::{ClusterFile, ImageEntry};
@@ -22,7 +22,7 @@ pub(super) struct Import {
 }
 
 /// Returns the projects that use an image as a CD or as the content of a volume.
-fn projects_with_data(file: &ClusterFile, name: &ImageName) -> BTreeSet<ProjectName> {
+pub(super) fn projects_with_data(file: &ClusterFile, name: &ImageName) -> BTreeSet<ProjectName> {
     let mut projects = BTreeSet::new();
     for vm in file.vms.iter().map(|vm| &vm.value) {
         if vm.hardware.cd_images().any(|cd| cd == name) {
@@ -50,17 +50,21 @@ fn owners(file: &ClusterFile, name: &ImageName, home: &ProjectName) -> BTreeSet<
     projects
 }
 
-fn client_in(cluster: &ClusterClient, project: &ProjectName, home: &ProjectName) -> ClusterClient {
+pub(super) fn client_in(
+    cluster: &ClusterClient,
+    project: &ProjectName,
+    home: &ProjectName,
+) -> ClusterClient {
     if project == home {
         return cluster.clone();
     }
     cluster.in_project(Some(project))
 }
 
-async fn images_of(
+pub(super) async fn images_of(
     cluster: &ClusterClient,
     file: &ClusterFile,
-) -> anyhow::Result<BTreeMap<ImageName, ImageId>> {
+) -> anyhow::Result<Vec<ImageView>> {
     let images = match cluster
         .patiently(async |client| client.images().await)
         .await
@@ -74,10 +78,7 @@ async fn images_of(
         }
         images => images?,
     };
-    Ok(images
-        .into_iter()
-        .map(|image| (image.name, image.id))
-        .collect())
+    Ok(images)
 }
 
 /// Returns the images of the file that projects lack. Fails for one that a project has with another id, or cannot get.
@@ -96,8 +97,8 @@ pub(super) async fn missing(
             if let Entry::Vacant(vacant) = present.entry(project.clone()) {
                 vacant.insert(images_of(&client_in(cluster, &project, home), file).await?);
             }
-            match present[&project].get(name) {
-                Some(found) => check_id(&entry.value, *found, &place)?,
+            match present[&project].iter().find(|image| image.name == *name) {
+                Some(found) => check_id(&entry.value, found.id, &place)?,
                 None => {
                     check_origin(&entry.value, file, &place, frontend)?;
                     let name = name.clone();

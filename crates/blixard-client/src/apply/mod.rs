@@ -6,7 +6,8 @@
 //! never overwritten unseen.
 //!
 //! `file.rs` reads the file, `plan.rs` compares it with the cluster, and `write.rs` carries the plan out. Each kind of
-//! object other than VMs has a module that plans and writes it.
+//! object other than VMs has a module that plans and writes it. A Compose project takes the same way, after `input.rs`
+//! has translated it and `services.rs` has fitted it to the cluster.
 
 mod attachments;
 mod document;
@@ -14,14 +15,22 @@ pub(crate) mod file;
 pub(crate) mod frontend;
 mod host_steps;
 mod images;
+pub(crate) mod input;
 mod names;
 mod networks;
 pub(crate) mod plan;
 mod policies;
 mod protections;
+pub(crate) mod references;
+mod root_disks;
 pub(crate) mod schema;
+mod services;
+pub(crate) mod single_update;
+mod startup;
 mod teams;
 pub(crate) mod text;
+mod translation;
+mod update;
 mod volumes;
 pub(crate) mod write;
 mod yaml;
@@ -29,7 +38,7 @@ mod yaml;
 use blixard_api::ClientError;
 use blixard_core::{Rejection, VmName};
 
-use crate::cluster::ClusterClient;
+use crate::cluster::{ClusterClient, Progress};
 use crate::error::{Error, Failure};
 
 pub use file::ClusterFile;
@@ -47,6 +56,7 @@ pub struct PlanOptions {
     replaced: Vec<VmName>,
     leaves_stopped: bool,
     skips_user_data_check: bool,
+    follows_tags: bool,
 }
 
 impl PlanOptions {
@@ -77,6 +87,12 @@ impl PlanOptions {
         self.skips_user_data_check = !checks;
         self
     }
+}
+
+/// Chooses whether a plan asks the registries for the present content of each tag.
+pub fn following_tags(mut options: PlanOptions, follows: bool) -> PlanOptions {
+    options.follows_tags = follows;
+    options
 }
 
 impl ClusterClient {
@@ -129,19 +145,32 @@ pub async fn make_plan(
         file.resolve_hosts(cluster.hosts().await?)?;
     }
 
+    file.inline_local_files()?;
+
     let home = cluster.client.home_project().await?;
     file.qualify(&home)?;
     for name in &mut options.replaced {
         *name = name.in_project(&home);
     }
 
-    let steps = plan::make_steps(&cluster, &file, &home, &options, frontend).await?;
+    let steps = plan::make_steps(&cluster, &mut file, &home, &options, frontend).await?;
     Ok(Plan {
         cluster,
         file,
         home,
         steps,
     })
+}
+
+/// Returns the last refusal, and reports the others.
+fn refuse_all(cluster: &ClusterClient, mut refusals: Vec<anyhow::Error>) -> anyhow::Result<()> {
+    let Some(last) = refusals.pop() else {
+        return Ok(());
+    };
+    for refusal in refusals {
+        cluster.report(Progress::Failed(&Error::new(refusal)));
+    }
+    Err(last)
 }
 
 /// Checks that the new entries of a file stay within a limit together. A dry run checks only one of them.

@@ -1,18 +1,22 @@
-//! Translates the parts of a file that the API does not know: names of hosts, and the keys `host` and `locked`.
+//! Translates the parts of a file that the API does not know: names of hosts, references to registries, local files, and
+//! the keys `host` and `locked`.
 //!
 //! A wrapper around the deserializer translates them while the definition of a VM is read, so that each error keeps its
 //! position in the file.
 
 use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use blixard_core::NodeId;
+use blixard_core::{ConfigSource, ImageName, NodeId};
+use blixard_images::registry::Reference;
 use serde::de::value::StrDeserializer;
 use serde::de::{self, Deserialize, DeserializeSeed, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::Value;
 
 use crate::hosts::{Directory, UnknownHost, publication_with_number};
+use crate::local_file::LocalFile;
 
 /// Stands for the name of a host in a first reading without the directory. No request is sent with it.
 const PLACEHOLDER: NodeId = NodeId(u64::MAX);
@@ -21,7 +25,16 @@ const PLACEHOLDER: NodeId = NodeId(u64::MAX);
 #[derive(Default)]
 struct Reading {
     directory: Option<Arc<Directory>>,
-    has_placeholder: bool,
+    placeholders: Placeholders,
+}
+
+/// Values that stand in the definitions for something that a definition cannot hold. No request is sent with them.
+#[derive(Default)]
+pub(super) struct Placeholders {
+    /// True if a host has a placeholder, because there was no directory.
+    pub(super) has_host: bool,
+    pub(super) references: BTreeMap<ImageName, Reference>,
+    pub(super) local_files: BTreeMap<ConfigSource, LocalFile>,
 }
 
 thread_local! {
@@ -29,30 +42,30 @@ thread_local! {
     static READING: RefCell<Reading> = RefCell::default();
 }
 
-/// Runs `parse` with the names of the hosts. Also returns true if `parse` has met a name, but had no directory.
+/// Runs `parse` with the names of the hosts. Also returns the placeholders in its result.
 pub(super) fn with_directory<T>(
     directory: Option<&Arc<Directory>>,
     parse: impl FnOnce() -> T,
-) -> (T, bool) {
+) -> (T, Placeholders) {
     READING.set(Reading {
         directory: directory.cloned(),
-        has_placeholder: false,
+        placeholders: Placeholders::default(),
     });
     let parsed = parse();
-    (parsed, READING.take().has_placeholder)
+    (parsed, READING.take().placeholders)
 }
 
 fn number_of(name: &str) -> Result<NodeId, UnknownHost> {
     READING.with_borrow_mut(|reading| match &reading.directory {
         Some(directory) => directory.find(name),
         None => {
-            reading.has_placeholder = true;
+            reading.placeholders.has_host = true;
             Ok(PLACEHOLDER)
         }
     })
 }
 
-/// Position of a value in the definition of a VM. Only the positions that lead to the name of a host are told apart.
+/// Position of a value in the definition of a VM. Only the positions that lead to a translated value are told apart.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Place {
     Vm,
@@ -62,6 +75,10 @@ enum Place {
     Card,
     Ports,
     Port,
+    Image,
+    FirstBoot,
+    Files,
+    File,
     /// Nothing below this place is translated.
     Other,
 }
@@ -71,6 +88,9 @@ impl Place {
     fn entry(self, key: &str) -> (&str, Self) {
         match (self, key) {
             (Self::Vm, "locked") => ("protect", Self::Other),
+            (Self::Vm, "image") => (key, Self::Image),
+            (Self::Vm, "first_boot") => (key, Self::FirstBoot),
+            (Self::FirstBoot, "files") => (key, Self::Files),
             (Self::Vm, "placement") => (key, Self::Placement),
             (Self::Vm, "network_cards") => (key, Self::Cards),
             (Self::Placement, "host" | "node") => ("node", Self::Host),
@@ -83,6 +103,7 @@ impl Place {
         match self {
             Self::Cards => Self::Card,
             Self::Ports => Self::Port,
+            Self::Files => Self::File,
             _ => Self::Other,
         }
     }
@@ -168,6 +189,8 @@ impl<'de, S: DeserializeSeed<'de>> DeserializeSeed<'de> for At<S> {
             Place::Other => return seed.deserialize(deserializer),
             Place::Host => host(Option::deserialize(deserializer)?),
             Place::Port => port(&String::deserialize(deserializer)?),
+            Place::Image => return deserializer.deserialize_string(Replacing(image, seed)),
+            Place::File => return deserializer.deserialize_string(Replacing(file, seed)),
             _ => return seed.deserialize(At(place, deserializer)),
         };
         seed.deserialize(translated.map_err(de::Error::custom)?)
@@ -185,6 +208,53 @@ fn host(text: Option<String>) -> Result<Value, UnknownHost> {
 
 fn port(text: &str) -> Result<Value, UnknownHost> {
     publication_with_number(text, number_of).map(Value::String)
+}
+
+/// Visitor that passes a text to a seed, after a function has replaced it. An error from inside a visitor gets the
+/// position of its value.
+struct Replacing<S>(fn(&str) -> anyhow::Result<String>, S);
+
+impl<'de, S: DeserializeSeed<'de>> Visitor<'de> for Replacing<S> {
+    type Value = S::Value;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a text")
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<S::Value, E> {
+        let Self(replace, seed) = self;
+        seed.deserialize(StrDeserializer::new(&replace(text).map_err(E::custom)?))
+    }
+}
+
+/// Returns digits for a placeholder. They depend only on the text, so a second reading gives the same ones.
+fn digits_for(text: &str) -> String {
+    format!("{:.32}", blake3::hash(text.as_bytes()).to_hex().as_str())
+}
+
+fn image(text: &str) -> anyhow::Result<String> {
+    if !Reference::is_meant(text) {
+        anyhow::ensure!(
+            !text.contains([':', '/']),
+            "the image of a container begins with its registry, as in docker.io/library/postgres:17"
+        );
+        return Ok(text.to_owned());
+    }
+    let reference: Reference = text.parse()?;
+    let placeholder = format!("reference-{}", digits_for(text));
+    let name = placeholder.parse()?;
+    READING.with_borrow_mut(|reading| reading.placeholders.references.insert(name, reference));
+    Ok(placeholder)
+}
+
+fn file(text: &str) -> anyhow::Result<String> {
+    let Some(local) = LocalFile::parse(text).transpose()? else {
+        return Ok(text.to_owned());
+    };
+    let placeholder = format!("{}=doc:local/{}", local.path, digits_for(text));
+    let source = placeholder.parse()?;
+    READING.with_borrow_mut(|reading| reading.placeholders.local_files.insert(source, local));
+    Ok(placeholder)
 }
 
 struct Entries<Inner> {
@@ -277,12 +347,22 @@ fn host_schema(description: &str) -> Value {
     serde_json::json!({ "description": description, "type": ["string", "integer", "null"] })
 }
 
-/// Adds the keys `host` and `locked` to the JSON schema of a definition, and allows names of hosts.
+/// Adds the keys `host` and `locked` to the JSON schema of a definition, and allows names of hosts, references and
+/// local files.
 pub(super) fn in_schema(schema: &mut Value) {
     let types = &mut schema["definitions"];
     let vm = &mut types["VmDefinition"]["properties"];
     vm["locked"] = vm["protect"].clone();
     vm["protect"]["description"] = "Earlier name of `locked`.".into();
+    vm["image"] = serde_json::json!({
+        "description": "Image that the VM boots from: its name, or a reference such as docker.io/library/postgres:17.",
+        "type": "string",
+    });
+
+    let files = &mut types["FirstBoot"]["properties"]["files"];
+    files["description"] =
+        "Config files, each as `PATH=doc:DOCUMENT/KEY`, or as `PATH=./FILE` from the folder of this file.".into();
+    files["items"]["pattern"] = "^/[^=]+=(doc:[^/]+/|[./]).+$".into();
 
     let placement = &mut types["PlacementRules"]["properties"];
     placement["host"] = host_schema(

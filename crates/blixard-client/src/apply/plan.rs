@@ -7,10 +7,12 @@ use blixard_api::{
     ClientError, DefinitionView, DeleteDefinition, Effect, ErrorCode, Fault, FaultKind,
     PutDefinition,
 };
-use blixard_core::{Difference, ImageName, LanName, ProjectName, VmDefinition, VmName, VolumeName};
+use blixard_core::{
+    Difference, FeatureLevel, ImageName, LanName, Mebibytes, ProjectName, SnapshotName,
+    VmDefinition, VmName, VolumeName,
+};
 use futures::{StreamExt, TryStreamExt};
 use serde::Serialize;
-use serde_saphyr::{Location, Spanned};
 
 use super::attachments::{self, AttachmentStep};
 use super::file::ClusterFile;
@@ -19,11 +21,14 @@ use super::host_steps::HostSteps;
 use super::images::{self, Import};
 use super::networks::{self, NetworkStep};
 use super::policies::{self, PolicyStep};
+use super::references::{self, Pull};
 use super::teams::TeamSteps;
+use super::translation::ServiceSummary;
+use super::update::Update;
 use super::volumes::{self, VolumeStep};
-use super::write;
-use super::{PROJECT_LABEL, PlanOptions};
-use crate::cluster::{ClusterClient, Progress};
+use super::{PROJECT_LABEL, PlanOptions, refuse_all, root_disks, services, write};
+use crate::cluster::ClusterClient;
+use crate::compose::Dependency;
 use crate::error::{Error, Failure, FailureKind};
 use crate::text::warning_about_placeholder;
 use crate::wait::TimeLimit;
@@ -161,6 +166,12 @@ pub fn steps_of(plan: &Plan) -> &Steps {
 /// What a plan does, or has done.
 #[derive(Debug, Serialize)]
 pub struct Steps {
+    /// The translation of a Compose project.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) services: Vec<ServiceSummary>,
+    /// Its differences from Docker, each with file and line.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(super) notes: Vec<String>,
     #[serde(flatten)]
     pub(super) teams: TeamSteps,
     #[serde(flatten)]
@@ -170,9 +181,12 @@ pub struct Steps {
     pub(super) policies: Vec<PolicyStep>,
     /// Images to import.
     pub(super) images: Vec<ImageName>,
-    /// The same, once for each project that gets one.
+    /// Those from the file's `images`, once for each project that gets one.
     #[serde(skip)]
     pub(super) imports: Vec<Import>,
+    /// Those for the references of VMs.
+    #[serde(skip)]
+    pub(super) pulls: Vec<Pull>,
     /// LANs to create or change.
     pub(super) networks: Vec<NetworkStep>,
     /// Volumes to create or change.
@@ -210,12 +224,28 @@ pub(super) struct Step {
     pub(super) checked: bool,
     /// True once the step is carried out.
     pub(super) done: bool,
+    /// Snapshot that was taken before the update of a container.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) snapshot: Option<SnapshotName>,
     /// VM to delete first, as it was read. It may be in deletion already.
     #[serde(skip)]
     pub(super) old: Option<DefinitionView>,
     /// Request that creates or changes the VM, and the position of its definition.
     #[serde(skip)]
-    pub(super) request: Option<(PutDefinition, Location)>,
+    pub(super) request: Option<(PutDefinition, String)>,
+    /// Present definition of a VM that is to get another image.
+    #[serde(skip)]
+    old_version: Option<Box<VmDefinition>>,
+    /// Folders of `VOLUME` in the image. `None` unless the file names the image by a reference.
+    #[serde(skip)]
+    pub(super) declared_volumes: Option<Vec<String>>,
+    #[serde(skip)]
+    pub(super) update: Option<Update>,
+    /// True for the service of a Compose project.
+    #[serde(skip)]
+    pub(super) is_service: bool,
+    #[serde(skip)]
+    pub(super) dependencies: Vec<Dependency>,
 }
 
 /// Makes the plan.
@@ -224,7 +254,7 @@ pub(super) struct Step {
 /// When the cluster cannot be read, or refuses a part of the plan. All refusals but the last are reported as progress.
 pub(super) async fn make_steps(
     cluster: &ClusterClient,
-    file: &ClusterFile,
+    file: &mut ClusterFile,
     home: &ProjectName,
     options: &PlanOptions,
     frontend: &impl Frontend,
@@ -238,19 +268,44 @@ pub(super) async fn make_steps(
         .into_iter()
         .map(|view| (view.definition.name.clone(), view))
         .collect();
+
+    // These steps complete the definitions of the file.
+    services::check_owners(cluster, file, &present)?;
+    let mut resolved =
+        references::resolve(cluster, file, home, options, &present, frontend).await?;
+    services::complete(cluster, file, home, &present, &resolved.declared_volumes).await?;
+    let file = &*file;
+
     let imports = images::missing(cluster, file, home, frontend).await?;
     let mut images = Vec::from_iter(imports.iter().map(|import| import.name.clone()));
+    images.extend(resolved.pulls.iter().map(|pull| pull.name.clone()));
     images.dedup();
 
     let mut vms = Vec::new();
-    for vm in &file.vms {
-        vms.push(Step::of(vm, present.remove(&vm.value.name), file, options));
+    let mut present_disks = Vec::new();
+    for (index, vm) in file.vms.iter().enumerate() {
+        let view = present.remove(&vm.value.name);
+        present_disks.push(view.as_ref().and_then(|view| root_size(&view.definition)));
+        let mut step = Step::of(file, index, view, options);
+        step.declared_volumes = resolved.declared_volumes.remove(&step.name);
+        if step.is_service && step.action == Action::Change {
+            step.warnings
+                .extend(services::warning_about_state(cluster, &step.name).await?);
+        }
+        vms.push(step);
     }
     let networks = networks::plan(everywhere, file).await?;
     let lans = Vec::from_iter(networks.iter().map(|step| &step.definition.name));
     let hosts = HostSteps::plan(everywhere, file).await?;
     let teams = TeamSteps::plan(cluster, file, &lans, &hosts).await?;
     let mut plan = Steps {
+        services: Vec::new(),
+        notes: file
+            .stack
+            .iter()
+            .flat_map(|stack| stack.notes.clone())
+            .collect(),
+        pulls: resolved.pulls,
         networks,
         volumes: volumes::plan(cluster, file, &images, &teams, &hosts.pool_names()).await?,
         policies: policies::plan(everywhere, file, &teams).await?,
@@ -266,7 +321,8 @@ pub(super) async fn make_steps(
 
     // The VMs that are left in `present` are not in the file.
     for (name, view) in present {
-        if !was_made_by(file, home, &view) {
+        let mut inactive = file.stack.iter().flat_map(|stack| &stack.inactive);
+        if !was_made_by(file, home, &view) || inactive.any(|vm| *vm == name.base()) {
             continue;
         }
         if options.prunes {
@@ -280,19 +336,34 @@ pub(super) async fn make_steps(
     }
 
     let missing = Missing::of(&plan);
-    plan.check(cluster, file, &missing).await?;
+    plan.check(cluster, &missing).await?;
 
     // No node can check a VM whose image or volume does not exist yet.
     for step in plan.vms.iter().filter(|step| !step.checked) {
-        if let Some((request, at)) = &step.request
+        if let Some((request, position)) = &step.request
             && let Err(rejection) = request.definition.check_limits()
         {
-            let text = format!("{}: VM {}: {rejection}", file.position(*at), step.name);
+            let text = format!("{position}: VM {}: {rejection}", step.name);
             return Err(Failure::new(FailureKind::Conflict, text).into());
         }
     }
     plan.ended_protections = super::protections::ended_by(cluster, &plan).await?;
+
+    for (index, (step, present_disk)) in plan.vms.iter().zip(present_disks).enumerate() {
+        if let Some(service) = file.service(index)
+            && let Some((request, _)) = &step.request
+        {
+            let vm = &request.definition;
+            let disk = root_size(vm).or(present_disk);
+            plan.services
+                .push(ServiceSummary::new(file, service, vm, disk));
+        }
+    }
     Ok(plan)
+}
+
+fn root_size(vm: &VmDefinition) -> Option<Mebibytes> {
+    Some(vm.disks.first()?.size)
 }
 
 /// Returns true for a VM of the home project that has the label of this file, and is not in deletion.
@@ -320,42 +391,50 @@ impl Steps {
     }
 
     /// Checks the steps that had to wait for their images or volumes.
-    pub(super) async fn check_unchecked(
-        &mut self,
-        cluster: &ClusterClient,
-        file: &ClusterFile,
-    ) -> anyhow::Result<()> {
-        self.check(cluster, file, &Missing::default()).await
+    pub(super) async fn check_unchecked(&mut self, cluster: &ClusterClient) -> anyhow::Result<()> {
+        self.check(cluster, &Missing::default()).await
     }
 
-    async fn check(
-        &mut self,
-        cluster: &ClusterClient,
-        file: &ClusterFile,
-        missing: &Missing,
-    ) -> anyhow::Result<()> {
+    async fn check(&mut self, cluster: &ClusterClient, missing: &Missing) -> anyhow::Result<()> {
+        let unchecked = self.vms.iter_mut().filter(|step| !step.checked);
+        let requests = unchecked.filter_map(|step| Some(&mut step.request.as_mut()?.0));
+        let new_vms = requests.filter(|request| request.only_new);
+        root_disks::complete(cluster, new_vms.map(|request| &mut request.definition)).await?;
+
+        // Below this level, an update makes a new VM, which has no snapshots, and no node rereads a file.
+        let has_fifth_level = self.vms.iter().any(Step::depends_on_level)
+            && has_level(cluster, FeatureLevel::FIFTH).await?;
+
         let checks = self
             .vms
             .iter_mut()
             .filter(|step| !step.checked)
-            .map(async |step| match step.check(cluster, missing).await {
-                Ok(()) => Ok(None),
-                Err(error) if is_refusal(&error) => Ok(Some(step.refusal(error, file))),
-                Err(error) => Err(error),
+            .map(async |step| {
+                if has_fifth_level && let Err(error) = step.use_fifth_level(cluster).await {
+                    return Ok(Some(error.context(step.subject())));
+                }
+                match step.check(cluster, missing).await {
+                    Ok(()) => Ok(None),
+                    Err(error) if is_refusal(&error) => Ok(Some(step.refusal(error))),
+                    Err(error) => Err(error),
+                }
             });
         let refusals: Vec<_> = futures::stream::iter(checks)
             .buffered(DRY_RUNS_MAX)
             .try_collect()
             .await?;
+        refuse_all(cluster, refusals.into_iter().flatten().collect())
+    }
+}
 
-        let mut refusals: Vec<anyhow::Error> = refusals.into_iter().flatten().collect();
-        let Some(last) = refusals.pop() else {
-            return Ok(());
-        };
-        for refusal in refusals {
-            cluster.report(Progress::Failed(&Error::new(refusal)));
-        }
-        Err(last)
+/// Returns true if the cluster has at least this feature level.
+pub async fn has_level(cluster: &ClusterClient, level: FeatureLevel) -> Result<bool, ClientError> {
+    match cluster
+        .patiently(async |client| client.feature_level(true).await)
+        .await
+    {
+        Err(error) if error.needs_upgrade() => Ok(false),
+        view => Ok(view?.level >= level.number()),
     }
 }
 
@@ -403,18 +482,25 @@ impl Step {
             warnings,
             checked: false,
             done: false,
+            snapshot: None,
             old: None,
             request: None,
+            old_version: None,
+            declared_volumes: None,
+            update: None,
+            is_service: false,
+            dependencies: Vec::new(),
         }
     }
 
-    /// Returns the step for a VM of the file.
+    /// Returns the step for the VM with this index in the file.
     fn of(
-        vm: &Spanned<VmDefinition>,
-        present: Option<DefinitionView>,
         file: &ClusterFile,
+        index: usize,
+        present: Option<DefinitionView>,
         options: &PlanOptions,
     ) -> Self {
+        let vm = &file.vms[index];
         let name = &vm.value.name;
         let action = match &present {
             Some(view) if !view.deleting && options.replaced.contains(name) => Action::Replace,
@@ -422,8 +508,13 @@ impl Step {
             _ => Action::Create,
         };
         let mut step = Self::new(name.clone(), action);
-        for (name, value) in &vm.value.container.env {
-            step.warnings.extend(warning_about_placeholder(name, value));
+        if let Some(service) = file.service(index) {
+            step.is_service = true;
+            step.dependencies.clone_from(&service.dependencies);
+        } else {
+            for (name, value) in &vm.value.container.env {
+                step.warnings.extend(warning_about_placeholder(name, value));
+            }
         }
         let mut request = PutDefinition::new(vm.value.clone());
         request.start = !options.leaves_stopped;
@@ -433,7 +524,11 @@ impl Step {
         let project = match present {
             Some(view) if action == Action::Change => {
                 request = request.expecting(&view);
-                view.definition.labels.get(PROJECT_LABEL).cloned()
+                let project = view.definition.labels.get(PROJECT_LABEL).cloned();
+                if view.definition.image != vm.value.image {
+                    step.old_version = Some(Box::new(view.definition));
+                }
+                project
             }
             old => {
                 request.only_new = true;
@@ -455,9 +550,42 @@ impl Step {
         }
 
         Self {
-            request: Some((request, vm.referenced)),
+            request: Some((request, file.position_of_vm(index))),
             ..step
         }
+    }
+
+    fn depends_on_level(&self) -> bool {
+        let Some((request, _)) = &self.request else {
+            return false;
+        };
+        let keeps_files = !request.only_new && !request.definition.first_boot.files.is_empty();
+        !self.checked && (self.old_version.is_some() || keeps_files)
+    }
+
+    /// Plans the update of a container, and has the node read the VM's documents again.
+    async fn use_fifth_level(&mut self, cluster: &ClusterClient) -> anyhow::Result<()> {
+        let Some((request, _)) = &mut self.request else {
+            return Ok(());
+        };
+        let new = &request.definition;
+        request.reread_files = !request.only_new && !new.first_boot.files.is_empty();
+        if let Some(old) = &self.old_version {
+            self.update = Update::plan(cluster, old, new, self.declared_volumes.as_ref()).await?;
+            self.set_differences(Vec::new());
+        }
+        Ok(())
+    }
+
+    /// Keeps the differences that a node has found, in the form that the user sees.
+    pub(super) fn set_differences(&mut self, mut differences: Vec<Difference>) {
+        if let Some(update) = &self.update {
+            update.describe(&mut differences);
+        }
+        if self.is_service {
+            services::describe(&mut differences);
+        }
+        self.differences = differences;
     }
 
     /// Has the node check the step, and keeps its answer. The step stays unchecked while its VM needs a missing object.
@@ -486,6 +614,12 @@ impl Step {
             if let Some(old) = &self.old {
                 make_room_beside(old, &mut request.definition);
             }
+            if let Some(update) = &self.update
+                && (update.is_on || lacks_image)
+            {
+                // The node can check only the other changes now.
+                request.definition.image = update.old_image.clone();
+            }
 
             let defined = match write::put(cluster, &request).await {
                 // The VM that is replaced still counts against the quota, so this refusal may be wrong. The node checks
@@ -505,21 +639,26 @@ impl Step {
                 }
                 defined => defined?,
             };
-            if defined.effect == Effect::Unchanged {
+            if defined.effect == Effect::Unchanged && self.update.is_none() {
                 self.action = Action::None;
             }
-            self.differences = defined.differences;
+            self.set_differences(defined.differences);
             self.warnings.extend(defined.warnings);
         }
         self.checked = true;
         Ok(())
     }
 
-    fn refusal(&self, error: ClientError, file: &ClusterFile) -> anyhow::Error {
+    /// Returns the beginning of a refusal.
+    fn subject(&self) -> String {
         let place = match &self.request {
-            Some((_, at)) => file.position(*at),
-            None => "--prune".to_owned(),
+            Some((_, position)) => position,
+            None => "--prune",
         };
+        format!("{place}: VM {}", self.name)
+    }
+
+    fn refusal(&self, error: ClientError) -> anyhow::Error {
         let text = error.to_string();
         let code = error.code();
         let mut next_step = "no VM was changed".to_owned();
@@ -533,7 +672,7 @@ impl Step {
             ClientError::Fault(fault) if fault.kind == FaultKind::NotFound => FailureKind::NotFound,
             _ => FailureKind::Conflict,
         };
-        Failure::new(kind, format!("{place}: VM {}: {text}", self.name))
+        Failure::new(kind, format!("{}: {text}", self.subject()))
             .code(code)
             .next_step(next_step)
             .into()

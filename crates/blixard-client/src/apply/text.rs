@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::{Difference, VolumeDefinition};
+use blixard_core::{Difference, Mebibytes, VolumeDefinition};
 
 use super::plan::{Action, Plan, Step, Steps};
 use crate::text::{clean, list};
@@ -11,10 +11,23 @@ use crate::text::{clean, list};
 /// protection that the plan ends, such as HA.
 pub fn planned(plan: &Plan, difference_text: fn(&Difference) -> String) -> String {
     let verbs = ["to import", "to create", "to change", "to attach"];
-    let mut text = describe(&plan.steps, verbs, planned_verb, difference_text);
+    let mut text = translation(&plan.steps);
+    text += &describe(&plan.steps, verbs, planned_verb, difference_text);
     for sentence in plan.ended_protections() {
         text += &format!("warning: {}\n", clean(sentence));
     }
+    text
+}
+
+/// Describes the services of a Compose project.
+fn translation(plan: &Steps) -> String {
+    if plan.services.is_empty() {
+        return String::new();
+    }
+    let mut text: String = plan.services.iter().map(ToString::to_string).collect();
+    let sizes = plan.services.iter().map(|service| service.memory.0);
+    let memory = Mebibytes(sizes.sum());
+    text += &format!("the services reserve {memory} of memory\n");
     text
 }
 
@@ -54,11 +67,13 @@ fn describe(
     verb: fn(&Step) -> &'static str,
     difference_text: fn(&Difference) -> String,
 ) -> String {
-    let mut lines: Vec<String> = plan
-        .images
-        .iter()
-        .map(|image| format!("image {image}: {import}"))
-        .collect();
+    let mut lines = Vec::new();
+    for note in &plan.notes {
+        lines.push(format!("note: {}", clean(note)));
+    }
+    for image in &plan.images {
+        lines.push(format!("image {image}: {import}"));
+    }
     for step in &plan.networks {
         let lan = &step.definition;
         let verb = if step.is_new { create } else { change };
@@ -131,6 +146,9 @@ fn describe(
                 .iter()
                 .map(|difference| format!("  {}", difference_text(difference))),
         );
+        if let Some(snapshot) = &step.snapshot {
+            lines.push(format!("  snapshot {snapshot} has the earlier version"));
+        }
         lines.extend(
             step.warnings
                 .iter()

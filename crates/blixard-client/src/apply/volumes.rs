@@ -60,7 +60,7 @@ pub(super) async fn plan(
                 changes_pool: definition.pool != present_pool,
                 definition,
                 is_new: known.is_none(),
-                position: file.position(wanted.referenced),
+                position: file.position_of_volume(wanted),
             };
             let lacks_image = step
                 .definition

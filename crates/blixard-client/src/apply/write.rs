@@ -1,6 +1,7 @@
 //! Carries out a plan, and stops at the first failure. VMs are deleted after all others are created or changed, so that
 //! a failure of those steps loses no VM. Attachments are written last, and can still fail.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -8,14 +9,15 @@ use blixard_api::{
     ClientError, DefinedView, DefinitionView, DeleteDefinition, Effect, FaultKind, PutDefinition,
     VmBatch, VmStep, VmView,
 };
-use blixard_core::VmId;
+use blixard_core::{Power, VmId, VmName};
 
 use super::frontend::Frontend;
 use super::plan::{Action, Plan, Step, Steps};
-use super::{attachments, images, networks, volumes};
+use super::update::Updater;
+use super::{attachments, images, networks, references, services, startup, volumes};
 use crate::cluster::{ClusterClient, Progress};
 use crate::error::{Error, Failure, FailureKind};
-use crate::wait::{Goal, TimeLimit, VmWait};
+use crate::wait::{Goal, Readiness, TimeLimit, VmWait};
 
 /// Writes what the VMs of a plan need, and then checks the VMs that no node could check before.
 pub async fn write_prerequisites(plan: &mut Plan, frontend: &impl Frontend) -> anyhow::Result<()> {
@@ -38,9 +40,10 @@ pub async fn write_prerequisites(plan: &mut Plan, frontend: &impl Frontend) -> a
         step.write(cluster, false).await?;
     }
     images::import(cluster, file, home, &steps.imports, frontend).await?;
+    references::pull(cluster, home, &steps.pulls, frontend).await?;
     volumes::write(cluster, &steps.volumes, false).await?;
 
-    steps.check_unchecked(cluster, file).await
+    steps.check_unchecked(cluster).await
 }
 
 /// Writes the VMs, and then what is attached to them. Returns the waits that are left. Unless `awaits_guests`, the
@@ -51,7 +54,14 @@ pub async fn write_vms_and_attachments(
     awaits_guests: bool,
     frontend: &impl Frontend,
 ) -> anyhow::Result<Vec<VmWait>> {
-    let waits = write_vms(&plan.cluster, &mut plan.steps, limit, frontend).await?;
+    let writer = Writer {
+        cluster: &plan.cluster,
+        frontend,
+        limit,
+        awaits_guests,
+        restarted: BTreeSet::new(),
+    };
+    let waits = writer.write_vms(&mut plan.steps).await?;
     if plan.steps.attachments.is_empty() {
         return Ok(waits);
     }
@@ -62,34 +72,128 @@ pub async fn write_vms_and_attachments(
     Ok(Vec::new())
 }
 
-/// Carries out the steps, and marks each as done. Returns the waits for the new and the deleted VMs.
-async fn write_vms(
-    cluster: &ClusterClient,
-    plan: &mut Steps,
+/// Carries out the steps for VMs.
+struct Writer<'a, F> {
+    cluster: &'a ClusterClient,
+    frontend: &'a F,
     limit: TimeLimit,
-    frontend: &impl Frontend,
-) -> anyhow::Result<Vec<VmWait>> {
-    let mut waits = Vec::new();
+    /// False if only the waits happen that a later step needs.
+    awaits_guests: bool,
+    /// Names of the VMs that this apply has restarted or updated, without their project.
+    restarted: BTreeSet<VmName>,
+}
 
-    for steps in plan.vms.chunk_by_mut(may_share_batch) {
-        waits.extend(send_together(cluster, steps, limit).await);
-        // Send the steps that the batch has not done, one by one. Unlike the batch, these requests are retried after
-        // the loss of a leader, and tell a lost answer from a conflict.
-        for step in steps.iter_mut().filter(|step| !step.done) {
-            if step.action != Action::None {
-                let wait = carry_out(cluster, step, limit, frontend).await;
-                waits.extend(wait.with_context(|| {
-                    format!("VM {}; the same command continues from there", step.name)
+impl<F: Frontend> Writer<'_, F> {
+    /// Carries out the steps, and marks each as done. Returns the waits for the new, restarted and deleted VMs.
+    async fn write_vms(mut self, plan: &mut Steps) -> anyhow::Result<Vec<VmWait>> {
+        let mut waits = Vec::new();
+        for steps in plan.vms.chunk_by_mut(may_share_batch) {
+            waits.extend(send_together(self.cluster, steps, self.limit).await);
+            // Send the steps that the batch has not done, one by one. Unlike the batch, these requests are retried
+            // after the loss of a leader, and tell a lost answer from a conflict.
+            for step in steps.iter_mut().filter(|step| !step.done) {
+                let wait = self.carry_out(step).await;
+                waits.extend(wait.with_context(|| match step.done {
+                    true => format!("VM {}", step.name),
+                    false => format!("VM {}; the same command continues from there", step.name),
                 })?);
+                step.done = true;
             }
-            step.done = true;
         }
+        Ok(waits)
     }
-    Ok(waits)
+
+    async fn carry_out(&mut self, step: &mut Step) -> anyhow::Result<Option<VmWait>> {
+        let Self {
+            cluster,
+            frontend,
+            limit,
+            ..
+        } = *self;
+        let follows_restart = step
+            .dependencies
+            .iter()
+            .any(|dependency| dependency.passes_restart && self.restarted.contains(&dependency.vm));
+        if step.action == Action::None && !follows_restart {
+            return Ok(None);
+        }
+
+        if let Some(old) = &step.old {
+            delete(cluster, old).await?;
+            let gone = step.wait(old.id, Goal::Gone, limit);
+            if step.request.is_none() {
+                return Ok(Some(gone));
+            }
+            frontend.wait_for_vm(cluster, &gone).await?;
+        }
+        let Some((request, _)) = step.request.clone() else {
+            return Ok(None);
+        };
+
+        // A service that is about to start needs its dependencies first.
+        let mut to_restart = None;
+        let needs_restart =
+            follows_restart || step.update.is_some() || services::needs_restart(&step.differences);
+        if step.is_service && !request.only_new && needs_restart {
+            let vm = cluster
+                .patiently(async |client| client.vm(&step.name).await)
+                .await?;
+            if vm.desired.power == Power::On {
+                to_restart = Some(vm);
+            }
+        }
+        if to_restart.is_some() || request.only_new && request.start {
+            startup::await_dependencies(cluster, &step.name, &step.dependencies, limit, frontend)
+                .await?;
+        }
+
+        if step.update.is_some() {
+            return self.update(step, &request).await.map(|()| None);
+        }
+        let defined = put(cluster, &request).await?;
+        let wait = step.record(defined, limit);
+        let Some(vm) = to_restart else {
+            return Ok(wait);
+        };
+
+        // A second apply would find no difference, so a failure from here on does not ask for one.
+        step.done = true;
+        if follows_restart {
+            step.warnings
+                .push("it restarts with a dependency".to_owned());
+        }
+        self.restarted.insert(step.name.base());
+        startup::restart(cluster, &vm, limit).await.map(Some)
+    }
+
+    async fn update(&mut self, step: &mut Step, request: &PutDefinition) -> anyhow::Result<()> {
+        let name = step.name.clone();
+        let updater = Updater {
+            cluster: self.cluster,
+            frontend: self.frontend,
+            name: &name,
+            limit: self.limit,
+        };
+        let (defined, was_on) = updater.replace(request, &mut step.snapshot).await?;
+        step.set_differences(defined.differences);
+        step.done = true;
+        if !was_on {
+            return Ok(());
+        }
+
+        self.restarted.insert(name.base());
+        let readiness = match (self.awaits_guests, request.definition.first_boot.login) {
+            (false, _) => None,
+            (true, true) => Some(Readiness::Working),
+            // Such a guest may have no agent that reports its health.
+            (true, false) => Some(Readiness::Started),
+        };
+        updater.start(readiness, step.snapshot.as_ref()).await
+    }
 }
 
 fn may_share_batch(step: &Step, next: &Step) -> bool {
-    !step.is_replacement() && !next.is_replacement()
+    step.is_one_request() && next.is_one_request()
 }
 
 /// Sends several steps as a batch, and marks those before its first failure as done. Returns their waits.
@@ -121,9 +225,10 @@ async fn send_together(
 }
 
 impl Step {
-    /// Returns true if an old VM has to be gone before the new one is created.
-    fn is_replacement(&self) -> bool {
-        self.old.is_some() && self.request.is_some()
+    /// Returns false if the step has to wait: for the deletion of an old VM, for a snapshot, or for a dependency.
+    fn is_one_request(&self) -> bool {
+        let is_replacement = self.old.is_some() && self.request.is_some();
+        !is_replacement && self.update.is_none() && !self.is_service
     }
 
     fn in_batch(&self) -> Option<VmStep> {
@@ -146,14 +251,19 @@ impl Step {
     /// Records the result of the step's request. Returns the wait for a VM that it has started.
     fn record(&mut self, defined: DefinedView, limit: TimeLimit) -> Option<VmWait> {
         if defined.effect == Effect::Changed {
-            self.differences = defined.differences;
+            self.set_differences(defined.differences);
         }
         let (request, _) = self.request.as_ref()?;
         if !request.only_new || !request.start {
             return None;
         }
         let VmView { id, desired, .. } = defined.vm?;
-        Some(self.wait(id, Goal::Settled(desired), limit))
+        // The workload of a container may succeed before any view has shown it running.
+        let goal = match self.declared_volumes.is_some() {
+            true => Goal::Ready(desired, Readiness::Started),
+            false => Goal::Settled(desired),
+        };
+        Some(self.wait(id, goal, limit))
     }
 }
 
@@ -187,28 +297,6 @@ pub async fn wait_for_all(
         Some(error) => Err(error),
         None => Ok(()),
     }
-}
-
-async fn carry_out(
-    cluster: &ClusterClient,
-    step: &mut Step,
-    limit: TimeLimit,
-    frontend: &impl Frontend,
-) -> anyhow::Result<Option<VmWait>> {
-    if let Some(old) = &step.old {
-        delete(cluster, old).await?;
-        let gone = step.wait(old.id, Goal::Gone, limit);
-        if step.request.is_none() {
-            return Ok(Some(gone));
-        }
-        frontend.wait_for_vm(cluster, &gone).await?;
-    }
-
-    let Some((request, _)) = &step.request else {
-        return Ok(None);
-    };
-    let defined = put(cluster, request).await?;
-    Ok(step.record(defined, limit))
 }
 
 async fn delete(cluster: &ClusterClient, old: &DefinitionView) -> Result<(), ClientError> {

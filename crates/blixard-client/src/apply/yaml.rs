@@ -8,11 +8,12 @@ const KNOWN_TAGS: [&str; 9] = [
     "binary", "bool", "float", "int", "map", "merge", "null", "seq", "str",
 ];
 /// Keys whose value is a mapping.
-const MAPPING_KEYS: [&str; 8] = [
+const MAPPING_KEYS: [&str; 9] = [
     "container",
     "env",
     "first_boot",
     "hardware",
+    "inline_files",
     "labels",
     "mounts",
     "placement",

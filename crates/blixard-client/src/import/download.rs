@@ -159,8 +159,8 @@ fn request_for_node(
             }
             request
         }
-        // A node has neither the login nor the mirror of this user.
-        Origin::Registry { image, .. } if image.has_login() || fetcher.debian_mirror.is_some() => {
+        // A node has neither the login nor the settings of this user.
+        Origin::Registry { image, .. } if image.needs_user() || fetcher.debian_mirror.is_some() => {
             return None;
         }
         Origin::Registry {

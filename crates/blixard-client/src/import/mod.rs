@@ -12,6 +12,8 @@
 
 mod download;
 mod fetch;
+mod pinned;
+mod saved;
 mod source;
 mod upload;
 mod vm;
@@ -27,6 +29,8 @@ use futures::future::BoxFuture;
 pub use download::FailureOnNode;
 #[doc(hidden)]
 pub use fetch::{Cached, Fetched, Fetcher, Origin, scratch_folder, store_content};
+#[doc(hidden)]
+pub use pinned::{Pinned, short_name_of};
 #[doc(hidden)]
 pub use source::{check_source, locate, name_after, name_of_file, reference_of};
 #[doc(hidden)]
@@ -198,6 +202,9 @@ impl Importer {
         }
 
         let file = folder.join(source);
+        if checksum.is_none() && blixard_containers::is_saved_container(&file) {
+            return self.import_saved(name, &file, purpose).await;
+        }
         if !file.is_file()
             && let Some(remote) =
                 locate(&self.library(), source, usual_architecture(&self.client)).await?

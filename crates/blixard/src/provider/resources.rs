@@ -101,8 +101,10 @@ pub(super) fn attributes_of<T: JsonSchema>() -> Vec<Attribute> {
     let schema = settings.into_generator().into_root_schema_for::<T>();
     let mut attributes = Attribute::all_of(schema.as_value());
     for attribute in &mut attributes {
-        attribute
-            .change_all(&|part| part.is_sensitive = matches!(&*part.name, "user_data" | "env"));
+        attribute.change_all(&|part| {
+            part.is_sensitive =
+                matches!(&*part.name, "user_data" | "inline_files" | "env" | "shares");
+        });
     }
     attributes
 }

@@ -65,10 +65,10 @@ pub(in crate::commands) async fn run(node: NodeAddress, export: Export) -> anyho
     let (views, images, mut lans, mut volumes, policies) = node.ask(read).await?;
     if let Some(view) = views
         .iter()
-        .find(|view| view.lacks_user_data() || view.lacks_env())
+        .find(|view| view.lacks_user_data() || view.lacks_env() || view.lacks_inline_files())
     {
         let reason = format!(
-            "VM {} has user data or variables, which the role viewer may not read",
+            "VM {} has user data, files or variables, which the role viewer may not read",
             view.definition.name
         );
         bail!(

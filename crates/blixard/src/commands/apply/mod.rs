@@ -2,13 +2,15 @@
 
 mod export;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use blixard_api::Client;
 use blixard_client::internal::VmWait;
-use blixard_client::internal::apply::{self as engine, Frontend, ImageOrigin};
+use blixard_client::internal::apply::{self as engine, ComposeOptions, Frontend, ImageOrigin};
 use blixard_client::{ClusterClient, ClusterFile, Plan, PlanOptions};
-use blixard_core::{ImageName, VmName};
+use blixard_core::{Architecture, ImageName, VmName};
+use blixard_images::Downloader;
+use blixard_images::registry::Reference;
 use clap::Args;
 
 use super::image::{self, Purpose};
@@ -16,18 +18,29 @@ use super::vm::set::difference_text;
 use super::vm::{Waiting, wait};
 use crate::support::confirmation::Confirmation;
 use crate::support::connect::NodeAddress;
+use crate::support::hosts;
 use crate::support::output::{self, Output};
 use crate::support::protections::confirm_losses;
 use crate::support::retry::cluster_client;
-use crate::support::{files, hosts};
 pub(super) use export::{Export, run as export};
 
 /// Arguments of `blixard apply`.
 #[derive(Debug, Args)]
 pub(super) struct Apply {
-    /// Read this YAML or JSON file, or standard input for -.
+    /// Read this file of definitions or Compose file, or standard input for -. Repeat it for Compose's override files.
+    ///
+    /// A folder stands for its compose.yaml and its compose.override.yaml.
     #[arg(short, long, value_name = "FILE", required_unless_present = "schema")]
-    file: Option<PathBuf>,
+    file: Vec<PathBuf>,
+    /// Include the services of this Compose profile. May be repeated.
+    #[arg(long = "profile", value_name = "NAME")]
+    profiles: Vec<String>,
+    /// Read the variables of a Compose file from this file instead of .env. May be repeated.
+    #[arg(long = "env-file", value_name = "FILE")]
+    env_files: Vec<PathBuf>,
+    /// Also update the containers whose tags have other content now.
+    #[arg(long)]
+    pull: bool,
     /// Show what would change and when it would apply, and change nothing.
     #[arg(long)]
     dry_run: bool,
@@ -55,15 +68,16 @@ pub(super) struct Apply {
 }
 
 pub(super) async fn run(node: NodeAddress, apply: Apply) -> anyhow::Result<()> {
-    let Some(path) = &apply.file else {
+    if apply.file.is_empty() {
         return output::print(engine::schema().as_bytes());
-    };
-    let file = read(path)?;
+    }
+    let file = apply.read()?;
     let options = PlanOptions::default()
         .prune(apply.prune)
         .replace(apply.replace.clone())
         .start(!apply.no_start)
         .check_user_data(!apply.no_check);
+    let options = engine::following_tags(options, apply.pull);
     engine::check_options(&file, &options)?;
 
     node.ask(async |client| {
@@ -81,14 +95,26 @@ pub(super) async fn run(node: NodeAddress, apply: Apply) -> anyhow::Result<()> {
     .await
 }
 
-fn read(path: &Path) -> anyhow::Result<ClusterFile> {
-    if files::is_stdio(path) {
-        return engine::read_stream("standard input", std::io::stdin());
-    }
-    engine::read_path(path)
-}
-
 impl Apply {
+    fn read(&self) -> anyhow::Result<ClusterFile> {
+        let mut options = ComposeOptions {
+            profiles: self.profiles.clone(),
+            ..ComposeOptions::default()
+        };
+        for (name, value) in std::env::vars_os() {
+            if let (Ok(name), Ok(value)) = (name.into_string(), value.into_string()) {
+                options.variables.insert(name, value);
+            }
+        }
+        // These paths start in the working directory, and not in the folder of the project.
+        for path in &self.env_files {
+            options.env_files.push(std::path::absolute(path)?);
+        }
+        engine::read_files(&self.file, std::io::stdin(), &options, |refusal| {
+            output::report(&anyhow::anyhow!("{refusal}"));
+        })
+    }
+
     async fn confirm(&self, plan: &Plan) -> anyhow::Result<()> {
         confirm_losses(plan.ended_protections(), self.confirmation, "Continue?").await?;
 
@@ -154,6 +180,27 @@ impl Frontend for Terminal {
             purpose,
         )
         .await
+    }
+
+    fn downloader(&self) -> Downloader {
+        image::downloader()
+    }
+
+    async fn pull_image(
+        &self,
+        client: &Client,
+        name: &ImageName,
+        reference: &Reference,
+        architecture: Architecture,
+    ) -> anyhow::Result<()> {
+        image::pull(client, name, reference, architecture)
+            .await
+            .map(drop)
+    }
+
+    async fn interruption(&self) -> anyhow::Result<()> {
+        crate::support::interrupt::listen()?.await;
+        Ok(())
     }
 
     async fn wait_for_vm(&self, cluster: &ClusterClient, wait: &VmWait) -> anyhow::Result<()> {
