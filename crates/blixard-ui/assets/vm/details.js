@@ -122,10 +122,12 @@ async function loadContainer(name) {
 /** @type {(vm: Vm, view: Api["DefinitionView"]) => Content} */
 function containerCard(vm, { definition, env_hash }) {
   const { env, entrypoint, command: words, workdir, user, mounts = {} } = definition.container ?? {};
+  const { shares = {}, privileged } = definition.container ?? {};
   const { name } = vm;
   const isStopped = isOff(vm) && vm.phase !== "running";
   const line = (/** @type {string[]} */ list) => (list.length ? h("code", list.map(quote).join(" ")) : "none");
   const folders = Object.entries(mounts).map(([volume, path]) => h("div", `${volume} at `, h("code", path)));
+  const mounted = Object.entries(shares).map(([path, { source }]) => h("div", `${source} at `, h("code", path)));
   return toolCard(
     "Container",
     [
@@ -140,6 +142,8 @@ function containerCard(vm, { definition, env_hash }) {
       "Working directory": workdir,
       User: user,
       Volumes: folders.length > 0 && folders,
+      Shares: mounted.length > 0 && mounted,
+      Privileged: privileged && "yes, within its VM",
     }),
     hint("The image decides what is not set here.", !isStopped && " Stop the VM to give it another image."),
   );

@@ -75,7 +75,8 @@ pub(super) const FLAG_GROUPS: Groups = &[
     ),
     (
         "Container",
-        "env env-file remove-env entrypoint workdir user",
+        "rollback new-runtime env env-file remove-env entrypoint workdir user share tmpfs read-only privileged sysctl init hostname add-host \
+         stop-signal stop-timeout health-cmd health-interval health-timeout health-start-period health-retries no-healthcheck",
     ),
     (
         "Network",

@@ -6,6 +6,7 @@ mod explain;
 mod import;
 mod importer;
 mod library;
+mod outdated;
 mod pinned;
 
 use std::path::{Path, PathBuf};
@@ -27,8 +28,8 @@ use crate::support::values;
 use crate::support::{hosts, listing};
 pub(super) use blixard_client::import::{Purpose, check_source, name_after};
 pub(super) use importer::{import_entry, import_file, import_source, importer};
-pub(super) use library::library;
-pub(super) use pinned::ImageArgument;
+pub(super) use library::{downloader, library};
+pub(super) use pinned::{ImageArgument, pull};
 
 /// Commands of `blixard image`.
 #[derive(Debug, Subcommand)]
@@ -52,6 +53,13 @@ pub(super) enum Verb {
         /// List only images with this word in their name or description.
         #[arg(value_name = "WORD")]
         word: Option<String>,
+        #[command(flatten)]
+        output: Output,
+    },
+    /// List the containers whose tag has newer content in its registry.
+    #[command(after_help = "Examples:
+  blixard image outdated")]
+    Outdated {
         #[command(flatten)]
         output: Output,
     },
@@ -226,6 +234,10 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
     match verb {
         Verb::Import(import) => import::run(node, import).await,
         Verb::Search { word, output } => library::search(word.as_deref(), output).await,
+        Verb::Outdated { output } => {
+            node.ask(async |client| outdated::run(client, output).await)
+                .await
+        }
         Verb::List { output } => {
             let images = node.ask(async |client| Ok(client.images().await?)).await?;
             let images = listing::sorted(images, |image| image.name.as_str());

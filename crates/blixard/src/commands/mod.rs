@@ -217,11 +217,12 @@ Exit codes: 0 without problems, 1 with warnings, 2 with failures; others as for 
     /// Follow and cancel work that takes time. Operations are snapshots, backups, restores, migrations and drains.
     #[command(subcommand)]
     Operation(operation::Verb),
-    /// Create and change the VMs that a file describes. Imports their images.
+    /// Create and change the VMs that a file describes, also a Compose file. Imports their images.
     #[command(after_help = "Examples:
   blixard apply -f cluster.yaml --dry-run     show what would change, and when it would apply
   blixard apply -f cluster.yaml
   blixard apply -f cluster.yaml --prune       also delete what this file once made and no longer has
+  blixard apply -f compose.yaml --dry-run     show the VM that each service of a Compose file becomes
   blixard apply --schema > cluster.schema.json")]
     Apply(apply::Apply),
     /// Print VMs as a file for `blixard apply`. It includes the images that they need.

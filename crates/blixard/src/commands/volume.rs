@@ -398,6 +398,7 @@ async fn attach(
         Ok(())
     })
     .await?;
+    note_missing_mount(client, name, vm).await?;
     if client.vm(vm).await?.node.is_none() {
         return volume.show(
             &client.volume(name).await?,
@@ -423,6 +424,24 @@ async fn attach(
             view.state, view.serial
         ),
     )
+}
+
+/// Says that a container does not see an attached volume, unless the container mounts that volume.
+async fn note_missing_mount(
+    client: &Client,
+    volume: &VolumeName,
+    vm: &VmName,
+) -> anyhow::Result<()> {
+    let definition = client.definition(vm).await?.definition;
+    let image = super::image::client_for(client, vm)
+        .image(&definition.image)
+        .await?;
+    if image.manifest.is_container() && !definition.container.mounts.contains_key(&volume.base()) {
+        output::note(&format!(
+            "warning: the container does not mount volume {volume}; `blixard vm set {vm} --volume {volume}:/FOLDER` mounts it"
+        ));
+    }
+    Ok(())
 }
 
 async fn detach(

@@ -51,8 +51,9 @@ impl GuestCommand {
         user: Option<String>,
     ) -> Self {
         if user.is_some() {
-            // Other users cannot enter the home folder of root.
-            self.setup.extend(b"cd 2>/dev/null || cd /; ");
+            // Other users cannot enter the home folder of root. In a container, they stay in the workload's folder.
+            self.setup
+                .extend(b"test -d /.blixard/libexec || cd 2>/dev/null || cd /; ");
         }
         if let Some(folder) = folder {
             let folder = quoted_bytes(Path::new(".").join(folder).as_os_str().as_bytes());

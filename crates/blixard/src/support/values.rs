@@ -201,6 +201,12 @@ pub(crate) fn rate(text: &str) -> Result<Rate, String> {
 
 /// Parses the restart policy of a guest that ends by itself.
 pub(crate) fn restart_policy(text: &str) -> Result<RestartPolicy, String> {
+    // These are Docker's words. No policy of Blixard restarts a VM that a user has stopped.
+    let text = match text {
+        "unless-stopped" => "always",
+        "no" => "never",
+        other => other,
+    };
     match text.parse()? {
         RestartPolicy::OnFailure { limit: 0 } => {
             Err("the limit must be at least 1; `never` restarts no guest".to_owned())

@@ -32,7 +32,8 @@ pub(in crate::commands) struct Import {
     name: Option<ImageName>,
     /// A bootable disk: qcow2, raw, VMDK, VDI, VHD or VHDX, also compressed or in an archive such as OVA; or an ISO.
     /// Give a file, a URL, a name that `blixard image search` lists, or - for a qcow2 or raw disk on standard input.
-    /// A name such as docker.io/library/nginx is the image of a container in a registry.
+    /// A name such as docker.io/library/nginx is the image of a container in a registry. An archive of `docker save`,
+    /// or an OCI layout, is a container too.
     #[arg(value_name = "DISKFILE", required_unless_present_any = ["kernel", "from_vm"], conflicts_with = "kernel")]
     disk: Option<PathBuf>,
     /// Verify the download with this SHA-256 or SHA-512 hash, or with the list of hashes at this URL.
@@ -143,6 +144,13 @@ pub(super) async fn run(node: NodeAddress, import: Import) -> anyhow::Result<()>
         return from_registry(&node, &reference, &import).await;
     }
 
+    if let Some(path) = &import.disk
+        && import.checksum.is_none()
+        && blixard_containers::is_saved_container(path)
+    {
+        return from_saved(&node, path, &import).await;
+    }
+
     let remote = match &import.disk {
         // A folder, such as `debian` in the source of a package, does not hide a name of the library.
         Some(path) if !files::is_stdio(path) && (!path.exists() || path.is_dir()) => {
@@ -200,6 +208,17 @@ async fn from_registry(
             .await
     };
     node.ask(async |client| import.run_with(client, pull).await)
+        .await
+}
+
+async fn from_saved(node: &NodeAddress, path: &Path, import: &Import) -> anyhow::Result<()> {
+    let name = match &import.name {
+        Some(name) => name.clone(),
+        None => name_after(&path.to_string_lossy())?,
+    };
+    let convert =
+        async |importer: &Importer| importer.import_saved(&name, path, import.purpose()).await;
+    node.ask(async |client| import.run_with(client, convert).await)
         .await
 }
 

@@ -23,9 +23,12 @@ pub(in crate::commands) fn library() -> Library {
 }
 
 /// Returns the settings for a download on this host, which show its progress on the terminal.
-pub(super) fn downloader() -> Downloader {
+pub(in crate::commands) fn downloader() -> Downloader {
     let shown = Mutex::new(Shown::default());
-    Downloader::new(move |event| shown.lock().show(event))
+    let downloader = Downloader::new(move |event| shown.lock().show(event));
+    // A damaged file allows no plain HTTP. An import reads that file again, and reports the damage.
+    let registries = Library::new(downloader.clone(), own_list()).plain_http_registries();
+    downloader.with_plain_http_for(registries.unwrap_or_default())
 }
 
 #[derive(Default)]

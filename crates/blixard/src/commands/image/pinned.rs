@@ -3,21 +3,19 @@
 
 use std::str::FromStr;
 
-use blixard_api::Client;
-use blixard_client::import::{Purpose, name_after, usual_architecture};
-use blixard_containers::Settings;
-use blixard_core::{Architecture, ImageName, Manifest};
-use blixard_images::container;
-use blixard_images::registry::{self, Reference};
+use blixard_api::{Client, ClientError, ErrorCode};
+use blixard_client::import::{FailureOnNode, Pinned, Purpose, short_name_of, usual_architecture};
+use blixard_client::internal::apply::{forget_reference, record_reference};
+use blixard_core::{Architecture, ImageName, VmDefinition};
+use blixard_images::registry::Reference;
 
 use super::importer::{importer, with_exit_code};
 use super::library::downloader;
+use crate::failure::Failure;
+use crate::support::output;
 
-/// Maximum number of characters that an image's name takes from the reference. The rest of the name is for the digits
-/// of the container's id.
-const STEM_CHARS_MAX: usize = 50;
-/// Number of hexadecimal digits of the container's id in an image's name.
-const DIGITS: usize = 12;
+/// Characters for the number of a further import of the same content, with its hyphen.
+const NUMBER_CHARS: usize = 4;
 
 #[derive(Debug, Clone)]
 pub(in crate::commands) enum ImageArgument {
@@ -52,10 +50,7 @@ impl ImageArgument {
     pub(in crate::commands) fn short_name(&self) -> anyhow::Result<ImageName> {
         match self {
             Self::Name(name) => Ok(name.clone()),
-            Self::Reference(reference) => {
-                let name = reference.short_name();
-                name_after(&name[..name.floor_char_boundary(STEM_CHARS_MAX)])
-            }
+            Self::Reference(reference) => short_name_of(reference),
         }
     }
 
@@ -74,31 +69,92 @@ impl ImageArgument {
             Some(chosen) => chosen,
             None => usual_architecture(client).await?,
         };
-        let downloader = downloader();
-        let found = registry::find(&downloader, reference, architecture).await?;
-        let id = Settings::parse(&found.config)?.id().to_string();
-        let digits = id.rsplit(':').next().unwrap_or_default();
-        let name: ImageName = format!("{}-{digits:.DIGITS$}", self.short_name()?).parse()?;
-
-        let wanted = container::cmdline(&id);
-        let mut images = client.images().await?;
-        // Find earlier imports of this content. An imported container has its id in the kernel's command line. A
-        // containerDisk (a VM disk in a registry) has no command line, so only its name identifies it.
-        images.retain(|image| has_cmdline(&image.manifest, &wanted) || image.name == name);
-        // Prefer the latest import, which has the newest kernel.
-        if let Some(newest) = images.into_iter().max_by_key(|image| image.added_at) {
-            return Ok(newest.name);
+        let content = Pinned::find(&downloader(), reference, architecture).await?;
+        if let Some(image) = content.newest_among(&client.images().await?) {
+            if content.has_volumes_unknown_to(image) {
+                return self.provide_with_new_runtime(client, architecture).await;
+            }
+            return Ok(image.name.clone());
         }
+        pull(client, &content.name, &content.reference, architecture).await
+    }
 
-        let pinned = reference.pinned_to(&found.digest);
+    /// Like [`Self::provide`], but imports the content again, which gives it the present kernel and tools.
+    pub(in crate::commands) async fn provide_with_new_runtime(
+        &self,
+        client: &Client,
+        architecture: Architecture,
+    ) -> anyhow::Result<ImageName> {
+        let Self::Reference(reference) = self else {
+            return Err(Failure::usage(
+                "--new-runtime needs a reference, such as docker.io/library/postgres:17",
+            )
+            .into());
+        };
+        let content = Pinned::find(&downloader(), reference, architecture).await?;
+        let images = client.images().await?;
+        let Some(newest) = content.newest_among(&images) else {
+            return pull(client, &content.name, &content.reference, architecture).await;
+        };
+
+        // The name of an import may have all 63 characters, so the number takes the place of the last digits.
+        let stem = content.name.as_str();
+        let stem = &stem[..stem.len() - NUMBER_CHARS];
+        let mut number = 2;
+        while images
+            .iter()
+            .any(|image| image.name.as_str() == format!("{stem}-{number}"))
+        {
+            number += 1;
+        }
+        let name: ImageName = format!("{stem}-{number}").parse()?;
+
         let purpose = Purpose::BootOn(architecture);
-        let image = importer(client)
-            .import_reference(&name, &pinned, purpose)
-            .await;
-        Ok(image.map_err(with_exit_code)?.name)
+        match importer(client)
+            .import_reference(&name, &content.reference, purpose)
+            .await
+        {
+            Ok(image) => Ok(image.name),
+            // The name is free, so the cluster has exactly these bytes.
+            Err(error) if is_conflict(&error) => {
+                output::note(&format!(
+                    "note: image {} has the present runtime",
+                    newest.name
+                ));
+                Ok(newest.name.clone())
+            }
+            Err(error) => Err(with_exit_code(error)),
+        }
+    }
+
+    /// Gives a VM the image that [`Self::provide`] has returned, and records a reference for `blixard image outdated`.
+    pub(in crate::commands) fn give_to(&self, vm: &mut VmDefinition, image: ImageName) {
+        vm.image = image;
+        match self {
+            Self::Name(_) => forget_reference(vm),
+            Self::Reference(reference) => record_reference(vm, reference),
+        }
     }
 }
 
-fn has_cmdline(manifest: &Manifest, wanted: &str) -> bool {
-    matches!(manifest, Manifest::Kernel { cmdline, .. } if cmdline == wanted)
+fn is_conflict(error: &anyhow::Error) -> bool {
+    if let Some(failure) = error.downcast_ref::<FailureOnNode>() {
+        return failure.code == ErrorCode::Conflict;
+    }
+    error
+        .downcast_ref::<ClientError>()
+        .is_some_and(|error| error.code() == ErrorCode::Conflict)
+}
+
+/// Imports an image from a registry, and returns its name.
+pub(in crate::commands) async fn pull(
+    client: &Client,
+    name: &ImageName,
+    reference: &Reference,
+    architecture: Architecture,
+) -> anyhow::Result<ImageName> {
+    let image = importer(client)
+        .import_reference(name, reference, Purpose::BootOn(architecture))
+        .await;
+    Ok(image.map_err(with_exit_code)?.name)
 }

@@ -418,7 +418,7 @@ impl Waiting {
 /// Arguments for stopping a vm.
 #[derive(Debug, Clone, Copy, Args)]
 pub(in crate::commands) struct Stopping {
-    /// Give the guest this time to shut down before it is killed. [default: 30s]
+    /// Give the guest this time to shut down before it is killed. [default: 30s; for a container 10s or its --stop-timeout]
     #[arg(long = "grace", alias = "timeout", value_name = "TIME", value_parser = values::duration)]
     timeout: Option<Duration>,
     /// Kill the guest at once, as a power cut would. Data that it has not written is lost.
@@ -443,7 +443,15 @@ impl Stopping {
         StopVm { timeout_ms }
     }
 
-    pub(super) fn limit(self) -> Option<Limit> {
+    /// Returns the limit for a stop that the node has accepted. A container may have a longer time of its own.
+    pub(super) fn limit_for(mut self, vm: &blixard_api::VmView) -> Option<Limit> {
+        if !self.force {
+            self.timeout = Some(Duration::from_millis(vm.desired.stop_timeout_ms));
+        }
+        self.limit()
+    }
+
+    fn limit(self) -> Option<Limit> {
         if let Some(time) = self.wait {
             return Some(Limit {
                 time,

@@ -17,6 +17,7 @@ use clap::{ArgGroup, Args, ValueEnum};
 use tokio_util::io::StreamReader;
 
 use super::super::image::{self, ImageArgument};
+use super::container_volumes::NewVolumes;
 use super::properties::{Properties, ReleasedProperties};
 use super::{Waiting, released};
 use crate::failure::Failure;
@@ -75,12 +76,12 @@ pub(super) struct Settings {
     #[arg(long, value_name = "SIZE", value_parser = values::mebibytes)]
     memory: Option<u64>,
     /// Set the disk size, as in 10G. Default: the size that `blixard image search` lists for the image, else that of the
-    /// image's disk.
+    /// image's disk, and for a container 4G more.
     #[arg(long, value_name = "SIZE", value_parser = values::mebibytes)]
     disk: Option<u64>,
     /// Publish a port of the guest on its host: [ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp]. With @HOST, @KEY=VALUE
     /// or @all at the end, those hosts listen instead. May be repeated.
-    #[arg(long = "publish", value_name = "PORTS", value_parser = hosts::parse_publication)]
+    #[arg(short, long = "publish", value_name = "PORTS", value_parser = hosts::parse_publication)]
     publish: Vec<Publication>,
     /// Set when to restart a guest that shuts down or crashes: always, never, on-failure or on-failure:LIMIT. Default:
     /// on-failure, and never for a container that `blixard run` follows.
@@ -103,6 +104,35 @@ pub(super) async fn send(client: &Client, request: &PutDefinition) -> anyhow::Re
     let name = &request.definition.name;
     let result = client.put_definition(name, request).await;
     created(client, request, result.map(Some)).await
+}
+
+/// Creates VMs, and the volumes that their containers lack.
+pub(super) async fn send_all_with_volumes(
+    client: &Client,
+    requests: &mut [PutDefinition],
+) -> anyhow::Result<Vec<anyhow::Result<VmView>>> {
+    let Some(first) = requests.first().map(|request| &request.definition) else {
+        return Ok(Vec::new());
+    };
+    // All VMs of a command have one image. If it is missing, the node reports that for each VM.
+    let importer = &image::client_for(client, &first.name);
+    let image = importer.image(&first.image).await;
+    if !image.is_ok_and(|image| image.manifest.is_container()) {
+        return Ok(send_all(client, requests).await);
+    }
+
+    let mut volumes = NewVolumes::default();
+    let created = async {
+        for request in requests.iter_mut() {
+            volumes
+                .provide(importer, &mut request.definition, true)
+                .await?;
+        }
+        Ok(send_all(client, requests).await)
+    };
+    let created = created.await;
+    volumes.delete_unused(importer).await;
+    created
 }
 
 /// Creates VMs. A failure does not affect the others.
@@ -199,8 +229,9 @@ impl Create {
         let client = &image::client_for(client, &self.name);
         if let Some(image) = &self.image {
             let name = image.provide(client, None).await?;
-            vms.iter_mut()
-                .for_each(|vm| vm.definition.image = name.clone());
+            for vm in vms.iter_mut() {
+                image.give_to(&mut vm.definition, name.clone());
+            }
         }
         let name = &vms[0].definition.image;
         if let Some(file) = self.cd_file() {
@@ -337,7 +368,7 @@ impl Settings {
         vms: &mut [PutDefinition],
         entry: Option<&Entry>,
     ) -> anyhow::Result<()> {
-        let is_set = self.memory.is_some() && (self.disk.is_some() || entry.is_none());
+        let is_set = self.memory.is_some() && self.disk.is_some();
         let Some(first) = vms.first().filter(|_| !is_set) else {
             return Ok(());
         };

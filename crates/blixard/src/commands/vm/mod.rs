@@ -4,8 +4,10 @@ mod arguments;
 mod backup_status;
 mod cards;
 mod cd;
+mod config_files;
 pub(crate) mod console;
 mod container_flags;
+mod container_volumes;
 mod create;
 mod equipment;
 mod explain;
@@ -55,7 +57,7 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
                 create.prepare(client, &mut vms).await?;
                 let wait =
                     async |view| outcome(client, view, create.waiting.limit(), create.output).await;
-                wait_for_all(create::send_all(client, &vms).await, wait).await
+                wait_for_all(create::send_all_with_volumes(client, &mut vms).await?, wait).await
             })
             .await
         }
@@ -195,7 +197,10 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
                 let names = vms.names(client).await?;
                 ask_about_memory(client, &names, confirmation).await?;
                 let stop = |name| VmStep::stop(name, &stopping.request());
-                let wait = async |view| outcome(client, view, stopping.limit(), output).await;
+                let wait = async |view| {
+                    let limit = stopping.limit_for(&view);
+                    outcome(client, view, limit, output).await
+                };
                 wait_for_all(change_all(client, &names, stop).await, wait).await
             })
             .await
@@ -213,7 +218,8 @@ pub(super) async fn run(node: NodeAddress, verb: Verb) -> anyhow::Result<()> {
                 for (position, name) in names.iter().enumerate() {
                     let restart = async {
                         let view = client.restart_vm(name, &stopping.request()).await?;
-                        outcome(client, view, stopping.limit(), output).await
+                        let limit = stopping.limit_for(&view);
+                        outcome(client, view, limit, output).await
                     };
                     let rest = &names[position + 1..];
                     if let Err(error) = restart.await {

@@ -4,15 +4,18 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use blixard_api::first_boot::{self, FirstBootError};
+use blixard_api::{Client, PutDefinition};
 use blixard_core::{
-    Allow, ConfigSource, Firmware, FirstBoot, NodeId, Outbound, PolicySetting, Rpo, Strategy,
-    VmChange, VmDefinition,
+    Allow, Firmware, FirstBoot, NodeId, Outbound, PolicySetting, Rpo, Strategy, VmChange,
+    VmDefinition,
 };
 use clap::builder::BoolishValueParser;
 use clap::{Args, ValueEnum};
 
 use super::cards::Cards;
-use super::container_flags::{ContainerFlags, Variables, VolumeArgument};
+use super::config_files::{self, ConfigFileArgument};
+use super::container_flags::{ContainerFlags, Variables};
+use super::container_volumes::{self, VolumeArgument};
 use super::hardware::HardwareFlags;
 use super::policy_flags::PolicyFlags;
 use super::{ssh_keys, user_data};
@@ -99,10 +102,10 @@ pub(super) struct Properties {
     // A private key begins with hyphens, and the error about an unknown flag would print it.
     #[arg(long = "ssh-key", value_name = "FILE|KEY", allow_hyphen_values = true)]
     ssh_keys: Vec<String>,
-    /// Have cloud-init write a file in the guest at its first boot. The content is the current value of a key in a
-    /// document (see `blixard doc`). May be repeated.
-    #[arg(long = "config-file", value_name = "PATH=doc:DOCUMENT/KEY")]
-    config_files: Vec<ConfigSource>,
+    /// Give the guest a file, with the content of PATH=./FILE or of PATH=doc:DOCUMENT/KEY (see `blixard doc`). A
+    /// container gets it at each start, and any other VM at its first boot. May be repeated.
+    #[arg(long = "config-file", value_name = "PATH=SOURCE")]
+    config_files: Vec<ConfigFileArgument>,
     /// Do not prepare the guest for `blixard vm ssh`: add no login for root, and install no guest agent.
     #[arg(long)]
     no_login: bool,
@@ -121,8 +124,8 @@ pub(super) struct Properties {
     /// Ignore policies for this setting: ha, replicas, rpo, backup or snapshots. May be repeated.
     #[arg(long = "ignore-policy", value_name = "SETTING", value_delimiter = ',')]
     ignored: Vec<PolicySetting>,
-    /// Attach this volume. For a container, add :/FOLDER to mount the volume there. May be repeated.
-    #[arg(long = "volume", value_name = "VOLUME")]
+    /// Attach this volume. For a container, add :/FOLDER or :/FOLDER:ro to mount the volume there. May be repeated.
+    #[arg(short, long = "volume", value_name = "VOLUME")]
     volumes: Vec<VolumeArgument>,
     /// Keep the VM's disk in this pool. An existing disk moves there, also while the guest runs. Default: default.
     #[arg(long, value_name = "POOL")]
@@ -190,6 +193,7 @@ impl Properties {
                 .ssh_keys
                 .extend(ssh_keys::read(value).context("--ssh-key")?);
         }
+        config_files::read(&self.config_files, &mut files).context("--config-file")?;
 
         let warning =
             first_boot::check(&files, &FirstBoot::default(), !self.no_check).map_err(refusal);
@@ -216,6 +220,15 @@ impl Edits<'_> {
 
     pub(super) fn has_unchecked_user_data(&self) -> bool {
         self.flags.no_check
+    }
+
+    /// Makes a request bring the present values of the documents that `--config-file` names.
+    pub(super) async fn ask_to_reread(
+        &self,
+        client: &Client,
+        request: &mut PutDefinition,
+    ) -> anyhow::Result<()> {
+        config_files::ask_to_reread(client, &self.files, request).await
     }
 
     /// Sets the properties whose flags were given.
@@ -262,7 +275,8 @@ impl Edits<'_> {
             first_boot.ssh_keys.clone_from(&files.ssh_keys);
         }
         if !flags.config_files.is_empty() {
-            first_boot.files.clone_from(&flags.config_files);
+            first_boot.files.clone_from(&files.files);
+            first_boot.inline_files.clone_from(&files.inline_files);
         }
 
         if !flags.ignored.is_empty() {
@@ -280,9 +294,7 @@ impl Edits<'_> {
         definition.on_host_shutdown = flags
             .on_host_shutdown
             .unwrap_or(definition.on_host_shutdown);
-        for volume in &flags.volumes {
-            volume.edit(definition);
-        }
+        container_volumes::edit(&flags.volumes, definition)?;
         flags.container.edit(variables, definition);
 
         flags.hardware.edit(definition);

@@ -8,6 +8,7 @@ use blixard_core::{ImageName, RestartPolicy, VmDefinition, VmName};
 use clap::Args;
 
 use super::super::image::{self, ImageArgument};
+use super::container_volumes::NewVolumes;
 use super::create::{self, Settings};
 use super::wait::{Goal, Limit, Wait};
 use super::{text, workload};
@@ -163,13 +164,23 @@ impl Run {
         let image = self.image.provide(importer, None).await?;
         let entry = provide_image(importer, &image).await?;
         let is_container = importer.image(&image).await?.manifest.is_container();
-        vm.definition.image = image;
+        self.image.give_to(&mut vm.definition, image);
         self.adapt(&mut vm.definition, is_container)?;
         self.settings
             .complete(client, std::slice::from_mut(vm), entry.as_ref())
             .await?;
 
-        let view = self.create(client, vm).await?;
+        let mut volumes = NewVolumes::default();
+        let created = async {
+            // As under Docker, --rm discards the folders of VOLUME.
+            volumes
+                .provide(importer, &mut vm.definition, !self.is_removed)
+                .await?;
+            self.create(client, vm).await
+        };
+        let created = created.await;
+        volumes.delete_unused(importer).await;
+        let view = created?;
         let interrupted = crate::support::interrupt::listen()?;
         let limit = Limit {
             time: self.patience.time,

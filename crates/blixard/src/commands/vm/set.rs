@@ -1,7 +1,12 @@
 //! `blixard vm set` and `blixard vm rename`: change a VM, and say when each change takes effect.
 
+use std::time::Duration;
+
 use anyhow::Context;
-use blixard_api::{AdjustedView, Client, ClientError, FaultKind, PutDefinition, VmView};
+use blixard_api::{
+    AdjustedView, Client, ClientError, DefinedView, FaultKind, PutDefinition, VmView,
+};
+use blixard_client::internal::apply::{UpdateOptions, update_container};
 use blixard_core::limits::NEW_VCPUS_MAX;
 use blixard_core::{
     Allow, Applies, Difference, ImageName, Proposal, Publication, RestartPolicy, Rpo, VmChange,
@@ -12,14 +17,22 @@ use serde::Serialize;
 
 use super::super::image::{self, ImageArgument};
 use super::properties::{Edits, Properties, ReleasedProperties};
-use crate::failure::Failure;
+use super::wait::Limit;
+use crate::commands::apply::Terminal;
+use crate::failure::{Exit, Failure};
 use crate::support::confirmation::Confirmation;
 use crate::support::output::{self, Output};
+use crate::support::retry::cluster_client;
 use crate::support::values;
 use crate::support::{hosts, protections};
 
 /// Most attempts to change a definition that other clients change at the same time.
 const ATTEMPTS_MAX: usize = 10;
+/// Time for the stop of a container in an update, and for the new version to become healthy.
+const UPDATE_LIMIT: Limit = Limit {
+    time: Duration::from_secs(600),
+    exit: Exit::WaitFailed,
+};
 
 /// Property that `--unset` resets, by the name of its flag.
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -49,6 +62,15 @@ enum Unset {
     User,
     /// The folders of --volume. The volumes stay attached.
     Mounts,
+    Share,
+    Tmpfs,
+    Sysctl,
+    Hostname,
+    AddHost,
+    StopSignal,
+    StopTimeout,
+    /// All flags of the health check. The check of the image applies again.
+    Health,
 }
 
 /// Arguments of `blixard vm set`.
@@ -57,10 +79,16 @@ pub(in crate::commands) struct Set {
     /// The name of the VM.
     #[arg(value_name = "NAME")]
     name: VmName,
-    /// Update a stopped container to this image or reference. It keeps its address, volumes, snapshots and backups.
-    /// Its root disk goes to the trash.
+    /// Update a container to this image or reference, after a snapshot. A running container restarts. It keeps its
+    /// address, volumes, snapshots and backups. Its root disk goes to the trash.
     #[arg(long, value_name = "NAME")]
     image: Option<ImageArgument>,
+    /// Restore that snapshot if the new version does not start, or does not become healthy.
+    #[arg(long, requires = "image")]
+    rollback: bool,
+    /// Import the reference again, with the present kernel and tools for containers.
+    #[arg(long, requires = "image")]
+    new_runtime: bool,
     /// Set the number of CPUs.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(NEW_VCPUS_MAX)))]
     vcpus: Option<u32>,
@@ -72,7 +100,7 @@ pub(in crate::commands) struct Set {
     disk: Option<u64>,
     /// Publish one more port: [ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp]. With @HOST, @KEY=VALUE or @all after it, these
     /// hosts listen instead of the VM's host. May be repeated.
-    #[arg(long, value_name = "PORTS", value_parser = hosts::parse_publication)]
+    #[arg(short, long, value_name = "PORTS", value_parser = hosts::parse_publication)]
     publish: Vec<Publication>,
     /// Stop publishing this port of the host. May be repeated.
     #[arg(long, value_name = "HOST_PORT")]
@@ -200,12 +228,47 @@ impl Set {
         let client = &image::client_for(client, &self.name);
         let present = client.image(&client.vm(&self.name).await?.image).await?;
         let architecture = present.architecture.parse().ok();
+        if self.new_runtime {
+            let architecture = architecture.unwrap_or_default();
+            return image
+                .provide_with_new_runtime(client, architecture)
+                .await
+                .map(Some);
+        }
         image.provide(client, architecture).await.map(Some)
     }
 
+    /// Writes the definition. For another image, that is an update with its snapshot.
+    async fn put(
+        &self,
+        client: &Client,
+        old: &VmDefinition,
+        request: &PutDefinition,
+    ) -> anyhow::Result<DefinedView> {
+        if request.definition.image != old.image {
+            let options = UpdateOptions {
+                limit: UPDATE_LIMIT.into(),
+                rolls_back: self.rollback,
+            };
+            let cluster = cluster_client(client);
+            if let Some((defined, snapshot)) =
+                update_container(&cluster, old, request, options, &Terminal).await?
+            {
+                if let Some(snapshot) = snapshot {
+                    let name = &self.name;
+                    output::note(&format!(
+                        "note: `blixard vm snapshot restore {name} {snapshot} --restart` goes back"
+                    ));
+                }
+                return Ok(defined);
+            }
+        }
+        Ok(client.put_definition(&self.name, request).await?)
+    }
+
     fn edit_container(&self, definition: &mut VmDefinition, image: Option<&ImageName>) {
-        if let Some(image) = image {
-            definition.image = image.clone();
+        if let (Some(argument), Some(image)) = (&self.image, image) {
+            argument.give_to(definition, image.clone());
         }
         let settings = &mut definition.container;
         if !self.command.is_empty() {
@@ -281,15 +344,23 @@ impl Set {
                 .override_policies(client, std::slice::from_mut(&mut request))
                 .await?;
             request.unchecked_user_data = changes.edits.has_unchecked_user_data();
+            changes.edits.ask_to_reread(client, &mut request).await?;
 
-            let error = match client.put_definition(&self.name, &request).await {
+            let error = match self.put(client, &read.definition, &request).await {
                 Ok(mut defined) => {
                     // Keeps only the differences beyond `changes.released`, which `run` reports by itself.
                     let own = released.differences(&request.definition);
+                    // The label of a reference is no change that the user has asked for.
+                    if self.image.is_some() {
+                        defined.differences.retain(|made| made.property != "labels");
+                    }
                     // `ignore_policies` is kept too: the node changes it for a flag such as `--ha=off`.
                     defined.differences.retain(|made| {
-                        made.property == "ignore_policies"
-                            || own.iter().any(|asked| asked.property == made.property)
+                        // A file may have newer content although the definition is the same.
+                        matches!(
+                            made.property.as_str(),
+                            "ignore_policies" | "first_boot.files"
+                        ) || own.iter().any(|asked| asked.property == made.property)
                     });
                     return Ok((
                         defined.vm.context("the node's response has no VM")?,
@@ -301,13 +372,13 @@ impl Set {
 
             // Only a conflict with another client's change of the same VM is worth another attempt.
             if attempts == ATTEMPTS_MAX
-                || !matches!(&error, ClientError::Fault(fault) if fault.kind == FaultKind::Conflict)
+                || !matches!(error.downcast_ref(), Some(ClientError::Fault(fault)) if fault.kind == FaultKind::Conflict)
             {
-                return Err(error.into());
+                return Err(error);
             }
             let again = client.definition(&self.name).await?;
             if again.id != read.id || again.revision == read.revision {
-                return Err(error.into());
+                return Err(error);
             }
             read = again;
             attempts += 1;
@@ -413,7 +484,10 @@ impl Unset {
             Self::AntiAffinity => definition.placement.anti_affinity = None,
             Self::UserData => definition.first_boot.user_data = None,
             Self::SshKey => definition.first_boot.ssh_keys.clear(),
-            Self::ConfigFile => definition.first_boot.files.clear(),
+            Self::ConfigFile => {
+                definition.first_boot.files.clear();
+                definition.first_boot.inline_files.clear();
+            }
             Self::NoLogin => definition.first_boot.login = true,
             Self::Backup => definition.backup = None,
             Self::Snapshots => definition.snapshots = None,
@@ -434,7 +508,23 @@ impl Unset {
             Self::Command => definition.container.command = None,
             Self::Workdir => definition.container.workdir = None,
             Self::User => definition.container.user = None,
-            Self::Mounts => definition.container.mounts.clear(),
+            Self::Mounts => {
+                for folder in std::mem::take(&mut definition.container.mounts).values() {
+                    definition.container.read_only.remove(folder);
+                }
+            }
+            Self::Share => {
+                for folder in std::mem::take(&mut definition.container.shares).keys() {
+                    definition.container.read_only.remove(folder);
+                }
+            }
+            Self::Tmpfs => definition.container.tmpfs.clear(),
+            Self::Sysctl => definition.container.sysctls.clear(),
+            Self::Hostname => definition.container.hostname = None,
+            Self::AddHost => definition.container.hosts.clear(),
+            Self::StopSignal => definition.container.stop_signal = None,
+            Self::StopTimeout => definition.container.stop_timeout = None,
+            Self::Health => definition.container.health_check = None,
         }
     }
 }
