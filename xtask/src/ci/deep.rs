@@ -6,7 +6,7 @@ use super::guests;
 use super::step::{Inputs, Step, run_tests};
 use crate::qemus::Qemu;
 use crate::suite::Selection;
-use crate::{demo, dist, fuzz, guest, scenarios, schema, service, sim, site, upgrade};
+use crate::{demo, dist, fuzz, guest, scenarios, schema, service, setup, sim, site, upgrade};
 use anyhow::Result;
 
 /// Number of rounds of a series in a deep run.
@@ -130,6 +130,16 @@ pub(super) const CHECKS: &[Step] = &[
         advice: "run `cargo xtask databases`; it shows the check that fails, and the logs of nodes and guests",
     },
     Step {
+        name: "stack",
+        run: |_| scenarios::containers::stack(),
+        advice: "the output shows the check that fails, and the logs of nodes and guests",
+    },
+    Step {
+        name: "file-servers",
+        run: |_| scenarios::containers::file_servers(),
+        advice: "the output shows the check that fails, and the logs of servers, nodes and guests",
+    },
+    Step {
         name: "routers",
         run: |inputs| series(inputs, "binary(e2e) and test(/^guest_network::/)"),
         advice: SERIES_ADVICE,
@@ -250,6 +260,15 @@ pub(super) const CHECKS: &[Step] = &[
         name: "sign-on",
         run: |_| scenarios::sign_on::run(),
         advice: "run `cargo xtask sign-on`; it shows the check that fails",
+    },
+    Step {
+        name: "compose",
+        run: |inputs| {
+            let program = setup::from_conda_forge("docker-compose", "docker-compose")?;
+            let tests = with_many_rounds(inputs, "binary(compose_oracle)");
+            run_tests(inputs, tests.with("DOCKER_COMPOSE", program))
+        },
+        advice: "the output of the test shows its seed, the files, and both results",
     },
     Step {
         name: "opentofu",

@@ -78,6 +78,8 @@ const OTHERS: &[Tests] = &[e2e(&[
     "access::",
     "attachments::",
     "boot::",
+    "compose::",
+    "container_habits::",
     "container_settings::a_container_",
     "container_settings::run_prints_",
     "container_updates::",

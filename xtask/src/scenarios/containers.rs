@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 /// Shell functions that build images.
 pub const IMAGES: &str = include_str!("images.sh");
 const REGISTRY: &str = include_str!("registry.sh");
+const POSTGRES_IMAGE: &str = include_str!("postgres_image.sh");
 
 /// Compares imported images with the files that umoci unpacks. Runs nginx, an ARM container and a containerDisk, and
 /// updates a container with OpenTofu.
@@ -37,8 +38,48 @@ pub fn databases() -> Result<()> {
         ("POSTGRESQL", root_with(&["postgresql-17", "util-linux"])?),
         ("REDIS", root_with(&["redis-server"])?),
     ];
-    let script = [DISKS, NODES, IMAGES, REGISTRY, include_str!("databases.sh")];
+    let script = [
+        DISKS,
+        NODES,
+        IMAGES,
+        REGISTRY,
+        POSTGRES_IMAGE,
+        include_str!("databases.sh"),
+    ];
     super::run("databases", &script.concat(), &paths)
+}
+
+/// Applies the Compose file of Miniflux with PostgreSQL and Redis, through an update, a way back, a backup and a lost host.
+pub(crate) fn stack() -> Result<()> {
+    prepare(&[setup::SCENARIOS, setup::CONTAINERS].concat())?;
+
+    let paths = [
+        ("ARCHIVE", guest::archive::provide(Architecture::AMD64)?),
+        ("POSTGRESQL", root_with(&["postgresql-17", "util-linux"])?),
+        ("REDIS", root_with(&["redis-server"])?),
+        ("MINIFLUX", root_with(&["miniflux"])?),
+    ];
+    let script = [
+        DISKS,
+        NODES,
+        IMAGES,
+        REGISTRY,
+        POSTGRES_IMAGE,
+        include_str!("stack.sh"),
+    ];
+    super::run("stack", &script.concat(), &paths)
+}
+
+/// Lets a container mount shares of Samba and NFS-Ganesha, and gives it a card in their LAN.
+pub(crate) fn file_servers() -> Result<()> {
+    prepare(&[setup::SCENARIOS, setup::CONTAINERS].concat())?;
+
+    let paths = [
+        ("ARCHIVE", guest::archive::provide(Architecture::AMD64)?),
+        ("SERVERS", root_with(&["samba", "nfs-ganesha-vfs"])?),
+    ];
+    let script = [NODES, IMAGES, REGISTRY, include_str!("file_servers.sh")];
+    super::run("file-servers", &script.concat(), &paths)
 }
 
 /// Writes `kernel`, `initrd`, `root` and `cmdline` of a container into a new folder, for a host that is too slow to pull it.

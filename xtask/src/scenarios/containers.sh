@@ -79,6 +79,19 @@ for name in zstd docker; do
         BLIXARD_CONFIG_DIR="$PWD/config" SSL_CERT_FILE=cert.pem "./${PROGRAM##*/}" image import "$registry/$name" --name nginx-1)
 done
 
+step "saved images and a registry without HTTPS give that image too"
+push oci:oci:nginx docker-archive:docker.tar:nginx:1
+push oci:oci:nginx oci-archive:oci.tar
+for saved in docker.tar oci.tar zstd; do
+    blixard image import $saved --name nginx-1
+done
+echo "{version: 0.1, storage: {filesystem: {rootdirectory: $PWD/stored}}, http: {addr: '127.0.0.1:5002'}}" >plain.yaml
+docker-registry serve plain.yaml >plain.out 2>&1 &
+soon curl --silent --output /dev/null http://registry.test:5002
+blixard image import registry.test:5002/nginx:1 2>&1 | grep plain_http_registries
+echo "plain_http_registries = ['registry.test:5002']" >>config/images.toml
+blixard image import registry.test:5002/nginx:1
+
 step "nginx serves, logs, moves and stops"
 start 2 --join "$(blixard cluster token create)"
 blixard vm create web --image nginx-1 --memory 256M --host 1 --publish 127.0.0.1:8080:80
@@ -224,7 +237,7 @@ grep -q '0 added, 1 changed, 0 destroyed' two.out
 has_logged job '^top-secret'
 tofu destroy -auto-approve
 
-step "apply updates a stopped container, and refuses a running one"
+step "apply updates a running container after a snapshot"
 describe_task() {
     echo "images: [{name: job-$1, from: '$registry/job:$1'}]"
     echo "vms: [{name: task, image: job-$1, memory: 256M, container: {command: [/.blixard/bin/sh, -c, '$2']}}]"
@@ -234,12 +247,9 @@ describe_task one "$waiting" >one.yaml
 describe_task two 'cat /file' >two.yaml
 blixard apply -f one.yaml
 soon has_logged task '^version one'
-same "$(exit_code blixard apply -f two.yaml 2>two.err)" 6
-grep 'blixard vm stop task' two.err
-blixard vm stop task
 blixard apply -f two.yaml
-blixard vm start task
 soon has_logged task '^version two'
+blixard vm snapshot list task | grep before-update
 
 step "the trash gives back the root that an update has replaced"
 blixard vm set web --image nginx-2

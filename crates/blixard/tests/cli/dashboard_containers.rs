@@ -22,7 +22,7 @@ pub(crate) fn import_container(env: &TestEnv, name: &str) {
     kernel[510..518].copy_from_slice(b"\x55\xaa\0\0HdrS");
     let kernel = env.write("kernel", kernel);
     let root = env.disk("root.raw", 2);
-    let cmdline = blixard_images::container::cmdline(name);
+    let cmdline = blixard_images::container::cmdline(name, &[]);
     let files = ["--kernel", &kernel, "--root", &root, "--cmdline", &cmdline];
     env.run(&[&["image", "import", "--name", name][..], &files].concat())
         .succeeds();

@@ -68,7 +68,7 @@ fn every_command_shows_examples() {
                     host add|host cordon|host drain|host init|host label|host list|host remove|host show|\
                     host uncordon|\
                     image cache|image delete|image explain|image export|image fetch|image gc|image import|\
-                    image list|image pin|image search|image show|image unpin|image verify|inventory|\
+                    image list|image outdated|image pin|image search|image show|image unpin|image verify|inventory|\
                     login|logs export|net check|net connect|net create|net delete|net explain|net list|net restart|\
                     net show|net subnet|node|notify add|notify delete|notify list|notify show|notify test|\
                     operation cancel|operation list|operation show|operation wait|peer list|peer ping|peer show|\

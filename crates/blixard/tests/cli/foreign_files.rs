@@ -34,6 +34,7 @@ const ONLY_READ: &[&str] = &[
     "--root",
     "--secret-file",
     "--ssh-key",
+    "--tmpfs",
     "--token-file",
     "--user-data",
     "--workdir",

@@ -4,6 +4,7 @@
 
 mod apply;
 mod archives;
+mod compose;
 mod console;
 mod contexts;
 mod dashboard;

@@ -50,6 +50,9 @@ impl Hub {
             {
                 response(CHALLENGE, "")
             }
+            _ if path.ends_with("/limited") => {
+                response("429 Too Many Requests\r\nretry-after: 0", "")
+            }
             _ if path.ends_with("/latest") && earlier == 1 => {
                 response("429 Too Many Requests\r\nretry-after: 1", "")
             }
@@ -295,4 +298,72 @@ fn wrong_content_leaves_no_image_and_names_its_cause() {
             .stdout,
         ""
     );
+}
+
+#[test]
+fn the_login_of_podman_counts_and_a_limit_advises_a_login() {
+    let env = TestEnv::new();
+    let node = env.node();
+    let (server, hub, _) = start_hub(&env);
+    let variables = [
+        ("DOCKER_CONFIG", "docker"),
+        ("REGISTRY_AUTH_FILE", "auth.json"),
+        ("BLIXARD_NODE_ADDR", node.registry()),
+    ];
+    let run = |line: &str| server.run_with(&env, line, &variables);
+
+    let limited = run("image import docker.io/disk:limited").ends_with(Exit::Failure);
+    assert!(
+        limited.stderr.contains("`docker login docker.io`"),
+        "{limited:?}"
+    );
+
+    hub.lock().unwrap().is_private = true;
+    run("image import docker.io/disk").ends_with(Exit::Failure);
+    env.write(
+        "auth.json",
+        json!({ "auths": { "docker.io": { "auth": LOGIN } } }).to_string(),
+    );
+    run("image import docker.io/disk").succeeds();
+}
+
+#[test]
+fn a_saved_image_is_imported_unless_it_is_damaged_or_has_several_images() {
+    let env = TestEnv::new();
+    let node = env.node();
+    env.shell("mkdir -p layer/disk saved/one saved/two");
+    env.disk("layer/disk/system.img", 1);
+    let layer = layer_of(&env.path("layer"));
+    let digests = [digest_of(&layer), digest_of(&layer)];
+    env.write("saved/one/layer.tar", &layer);
+    env.write(
+        "saved/config.json",
+        json!({ "rootfs": { "diff_ids": digests } }).to_string(),
+    );
+    env.shell("ln -s ../one/layer.tar saved/two/layer.tar");
+
+    let image = json!({ "Config": "config.json", "Layers": ["one/layer.tar", "two/layer.tar"] });
+    let import = |images: serde_json::Value| {
+        env.write("saved/manifest.json", images.to_string());
+        env.shell("tar -C saved -czf app.tar.gz manifest.json config.json one two");
+        env.run(&[
+            "image",
+            "import",
+            "app.tar.gz",
+            "--name",
+            "app",
+            "--addr",
+            node.registry(),
+        ])
+    };
+    let refused = import(json!([image, image])).ends_with(Exit::Conflict);
+    assert!(refused.stderr.contains("several images"), "{refused:?}");
+    let imported = import(json!([image])).succeeds();
+    assert!(
+        imported.stdout.starts_with("image app is imported: disk"),
+        "{imported:?}"
+    );
+
+    env.write("saved/one/layer.tar", [&layer[..], &[0; 512]].concat());
+    import(json!([image])).ends_with(Exit::Damaged);
 }

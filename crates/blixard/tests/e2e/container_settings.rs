@@ -16,7 +16,7 @@ const SECRET: &str = r#"it's "$(false)" \n"#;
 
 pub(crate) struct Bench {
     pub(crate) cluster: Cluster,
-    registry: String,
+    pub(crate) registry: String,
     node: usize,
 }
 
@@ -25,8 +25,13 @@ impl Bench {
         Self::start_nodes(1)
     }
 
-    /// Starts nodes, and serves the images `app-1` and `app-2`, which name no command. The last node gets all commands.
     pub(crate) fn start_nodes(count: usize) -> Self {
+        Self::with_volumes(count, &json!(null))
+    }
+
+    /// Starts nodes, and serves the images `app-1` and `app-2`, which name no command and declare these volumes. The
+    /// last node gets all commands.
+    pub(crate) fn with_volumes(count: usize, volumes: &Value) -> Self {
         let cluster = Cluster::start(Plan::qemu(count));
         let env = &cluster.env;
         let script = "umask 022 && mkdir -p config base/etc base/srv/data 1 2 && mkdir -m 1777 base/tmp && \
@@ -41,6 +46,7 @@ impl Bench {
             "[ $(id -u) = 70 ] && [ ! -e /tmp/sick ]",
         ];
         let process = json!({
+            "Volumes": volumes,
             "Env": ["SECRET=of the image", "KEPT=kept"],
             "Healthcheck": { "Test": check, "Interval": 1, "StartPeriod": 600_000_000_000_u64, "Retries": 1 },
         });
@@ -81,7 +87,7 @@ impl Bench {
     }
 
     #[track_caller]
-    fn has_health(&self, health: &str) {
+    pub(crate) fn has_health(&self, health: &str) {
         eventually_within(GUEST_TIMEOUT, health, || {
             (self.cluster.vm(1, "db")?["options"]["health"] == health).then_some(())
         });
@@ -119,13 +125,6 @@ fn a_container_gets_its_settings_and_keeps_its_volume_in_an_update() {
         .stderr;
     assert!(refusal.contains("has volume data mounted at"), "{refusal}");
     bench.run("vm set db --volume data:/data").succeeds();
-    let refused = bench.run("vm set db --image @/app-2");
-    assert!(
-        refused
-            .ends_with(Exit::Conflict)
-            .stderr
-            .contains("blixard vm stop db")
-    );
 
     bench.run("vm stop db").succeeds();
     let publish = format!("vm set db --publish {}:80", free_address());

@@ -19,6 +19,8 @@ mod boot;
 mod catalogs;
 mod clocks;
 mod cluster;
+mod compose;
+mod container_habits;
 mod container_settings;
 mod container_updates;
 mod containers;

@@ -158,7 +158,13 @@ fn the_schemas_have_the_documented_arguments_and_hide_secrets() {
     }
     for schemas in [&provider.resources, &provider.data_sources] {
         let paths = sensitive_paths(&schemas["blixard_vm"]);
-        assert_eq!(paths, ["container.env", "first_boot.user_data"]);
+        let expected = [
+            "container.env",
+            "container.shares",
+            "first_boot.inline_files",
+            "first_boot.user_data",
+        ];
+        assert_eq!(paths, expected);
     }
 
     // The state file of another release has other attributes.
