@@ -31,7 +31,8 @@ start_nas() {
     printf '%s\n' "$password" "$password" | on_nas smbpasswd -s -a root
     on_nas smbd --foreground --no-process-group --debug-stdout </dev/null >samba.log 2>&1 &
 
-    echo 'NFS_CORE_PARAM { Protocols = 4; Enable_NLM = false; Enable_RQUOTA = false; } NFSV4 { Graceless = true; }
+    echo 'NFS_CORE_PARAM { Protocols = 4; Enable_NLM = false; Enable_RQUOTA = false; Allow_Set_Io_Flusher_Fail = true; }
+        NFSV4 { Graceless = true; }
         EXPORT { Export_Id = 1; Path = /films; Pseudo = /films; Access_Type = RW; Squash = None; SecType = sys; FSAL { Name = VFS; } }
         ' >nas/etc/ganesha/ganesha.conf
     on_nas ganesha.nfsd -F -L STDOUT >ganesha.log 2>&1 &
