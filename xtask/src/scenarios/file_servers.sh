@@ -22,7 +22,7 @@ start_lan() {
 start_nas() {
     cp -a "$SERVERS" nas
     mkdir -p nas/films nas/music nas/run/samba nas/var/run/ganesha nas/var/lib/samba/private nas/var/lib/nfs/ganesha
-    mount --rbind /dev nas/dev && mount -t proc proc nas/proc && mount -t tmpfs films nas/films
+    mount --rbind /dev nas/dev && mount -t proc proc nas/proc && mount --bind nas/films nas/films
     ln -sf /proc/mounts nas/etc/mtab
     add_users nas nobody 65534
     echo film >nas/films/first && echo song >"nas/music/$(printf 'gr\303\274n')"
@@ -83,3 +83,8 @@ blixard vm set app --ip 192.0.2.50/24 --gateway 192.0.2.1 --share /music=//nas/m
 blixard vm start app || true
 eventually sh -c '"$0" vm show app | grep -q "cannot mount //nas/music: Permission denied"' "$PROGRAM"
 in_lan ip neighbour | grep -q '^192.0.2.50 '
+
+step "a wrong path is the reason too, although the server also refuses NFS 3"
+blixard vm set app --share /films=nas:/missing
+blixard vm start app || true
+eventually sh -c '"$0" vm show app | grep -q "cannot mount nas:/missing: No such file"' "$PROGRAM"

@@ -6,9 +6,23 @@ try_mount() { timeout -s KILL 30 mount -t "$1" -o "$3" "$2" "$4" >/run/share.log
 mount_nfs() {
     case ",$2" in
     *,vers=* | *,nfsvers=*) try_mount nfs "$1" "nolock,$2" "$3" ;;
-    # The kernel does not negotiate the version. Version 3 has its locks in a service that the guest lacks.
-    *) try_mount nfs "$1" "vers=4.2,$2" "$3" || try_mount nfs "$1" "vers=4.0,$2" "$3" || try_mount nfs "$1" "vers=3,nolock,$2" "$3" ;;
+    *) negotiate_nfs "$@" ;;
     esac
+}
+
+# The kernel does not negotiate the version.
+negotiate_nfs() {
+    for version in 4.2 4.1 4.0; do
+        try_mount nfs "$1" "vers=$version,$2" "$3" && return
+        grep -q 'not supported' /run/share.log || break
+    done
+    cp /run/share.log /run/nfs4.log
+
+    # A server may export a path only with version 3. That has its locks in a service that the guest lacks.
+    try_mount nfs "$1" "vers=3,nolock,$2" "$3" && return
+    # A server without version 3 has given the true reason for version 4.
+    if grep -q 'refused\|not supported' /run/share.log; then cp /run/nfs4.log /run/share.log; fi
+    return 1
 }
 
 # Takes the number of a share, its type, its source and its options.
