@@ -304,7 +304,10 @@ impl<F: Frontend> Updater<'_, F> {
 
         let cause = error.downcast_ref::<Failure>();
         let kind = cause.map_or(FailureKind::WaitFailed, |failure| failure.kind);
-        let failure = Failure::new(kind, format!("it has the new image: {error:#}"));
+        let reason = format!("{error:#}");
+        // The caller names the VM.
+        let reason = reason.trim_start_matches(&format!("VM {name}: "));
+        let failure = Failure::new(kind, format!("with the new image, {reason}"));
         // `--restart` starts only a VM that was running, and this one may have failed for good.
         bail!(failure.next_step(format!(
             "`blixard vm logs {name}` shows its output. To go back, run \
