@@ -25,6 +25,18 @@ negotiate_nfs() {
     return 1
 }
 
+# The kernel needs the address of the server, unless the options have one. Of the guest's tools, only ping prints the
+# address that /etc/hosts or DNS has for a name.
+mount_cifs() {
+    case ",$2" in
+    *,ip=* | *,addr=*) try_mount cifs "$1" "iocharset=utf8,$2" "$3"; return ;;
+    esac
+    server=${1#//}
+    address=$(ping -c 1 -w 1 -- "${server%%/*}" 2>/dev/null | sed -n '1s/^PING .* (\(.*\)): .*/\1/p')
+    [ -n "$address" ] || finish "cannot mount $1: the name of the server is unknown"
+    try_mount cifs "$1" "ip=$address,iocharset=utf8,$2" "$3"
+}
+
 # Takes the number of a share, its type, its source and its options.
 mount_share() {
     target=/run/shares/$1
@@ -32,7 +44,7 @@ mount_share() {
     if [ "$2" = nfs ]; then
         mount_nfs "$3" "$4" "$target"
     else
-        try_mount cifs "$3" "iocharset=utf8,$4" "$target"
+        mount_cifs "$3" "$4" "$target"
     fi && return
 
     # The log has no options, and so no password.
@@ -44,7 +56,7 @@ mount_share() {
 mount_shares() {
     [ -n "$shares" ] || return 0
     require_modules "a share"
-    # mount resolves the name of the server.
+    # mount and ping resolve the name of the server.
     ln -sf /run/resolv.conf /etc/resolv.conf
     ln -sf /run/hosts /etc/hosts
     eval "$shares"
