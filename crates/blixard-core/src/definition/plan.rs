@@ -336,6 +336,7 @@ fn refine(
         Applies::NextStart
             if property == "network_cards.network"
                 && !is_blank
+                && !state.is_container(vm)
                 && gets_first_lan(state, vm, new) =>
         {
             (
