@@ -3,6 +3,7 @@
 : || { . prelude.sh; . disks.sh; . nodes.sh; . images.sh; . registry.sh; . postgres_image.sh; } # Never runs: see .shellcheckrc.
 
 apply() { blixard apply -f reader/compose.yaml --timeout 15m "$@"; }
+# shellcheck disable=SC2120 # `eventually` passes the arguments.
 api() { curl --silent --fail --max-time 60 --user "admin:$password" "$@" http://127.0.0.1:8080/v1/categories; }
 redis() { blixard vm exec cache --timeout 5m -- redis-cli "$@"; }
 host_of() { blixard vm show "$1" -o json | field node; }
@@ -34,7 +35,7 @@ push oci:oci:broken "docker://$registry/miniflux:3"
 
 password=Zk3v9Qm2xT7pLw4r
 mkdir reader nas
-printf 'REGISTRY=%s\nPASSWORD="%s" # of the database and the admin\n' $registry $password >reader/.env
+printf 'REGISTRY=%s\nPASSWORD="%s" # of the database and the admin\n' "$registry" $password >reader/.env
 cat >reader/compose.yaml <<'END'
 x-common: &common
   restart: unless-stopped

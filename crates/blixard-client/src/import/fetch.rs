@@ -43,7 +43,7 @@ pub enum Origin {
         /// Name that the user has given.
         reference: Reference,
         /// Manifest that the registry has for that name.
-        image: RemoteImage,
+        image: Box<RemoteImage>,
         /// Architecture for which the manifest was chosen.
         architecture: Architecture,
     },
@@ -73,7 +73,7 @@ impl Origin {
         let image = registry::find(downloader, &reference, architecture).await?;
         Ok(Self::Registry {
             reference,
-            image,
+            image: Box::new(image),
             architecture,
         })
     }
