@@ -5,6 +5,7 @@
 use std::fs::{self, DirEntry, File};
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 use std::mem::MaybeUninit;
+use std::net::{IpAddr, SocketAddrV4};
 use std::os::fd::{BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
@@ -23,6 +24,8 @@ use crate::folder::Folder;
 
 /// Name of the socket for drivers and guards, in the router's folder.
 pub const GUESTS_SOCKET: &str = "guests.sock";
+/// Name of the socket for the proxy of domains, in the router's folder.
+pub const PROXY_SOCKET: &str = "proxy.sock";
 /// Descriptor with which a guard holds the router's network namespace open.
 pub(crate) const NAMESPACE_FD: i32 = 199;
 /// Maximum length of a message: several times the size of the configuration for a full private network.
@@ -39,6 +42,16 @@ pub enum GuestRequest {
     Tap(VmId),
     /// Begins a connection to a TCP port of the guest. The answer carries the socket.
     Connect(VmId, u16),
+}
+
+/// Request of the proxy for a connection to a backend. Its answer is a `Result<(), String>`, and carries a non-blocking
+/// TCP socket that is still connecting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BackendRequest {
+    /// Address and port of the guest.
+    pub backend: SocketAddrV4,
+    /// Address that the guest sees as the source. Only connections with TLS passthrough have one.
+    pub client: Option<IpAddr>,
 }
 
 /// Connects to a socket in a router's folder.
