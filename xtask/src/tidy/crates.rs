@@ -55,6 +55,7 @@ const CRATES: &[(&str, &[&str])] = &[
         "blixard-router",
         &["blixard-core", "blixard-runtime", "blixard-hypervisor"],
     ),
+    ("blixard-proxy", &["blixard-hypervisor"]),
     (
         "blixard-sharing",
         &[
@@ -86,6 +87,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-containers",
             "blixard-core",
             "blixard-hypervisor",
+            "blixard-proxy",
             "blixard-router",
             "blixard-runtime",
             "blixard-transport",
@@ -134,6 +136,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-consensus",
             "blixard-blobs",
             "blixard-api",
+            "blixard-proxy",
             "blixard-repository",
             "blixard-router",
             "blixard-telemetry",
@@ -155,6 +158,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-node",
             "blixard-outbound",
             "blixard-provider",
+            "blixard-proxy",
             "blixard-runtime",
             "blixard-sharing",
             "blixard-transport",

@@ -100,6 +100,7 @@ const EFFECTS: &[Effect] = &[
             HYPERVISOR,
             "crates/blixard-disks/src/tool",
             "crates/blixard-lab/src/",
+            "crates/blixard-proxy/src/control.rs",
             "crates/blixard-router/src/",
             "crates/blixard-telemetry/src/logs/journal.rs",
             "crates/blixard/src/provision/ssh.rs",
@@ -107,7 +108,7 @@ const EFFECTS: &[Effect] = &[
             "crates/blixard/src/top/child.rs",
             "crates/blixard/src/commands/ui.rs",
         ],
-        advice: "only hypervisor, router and the tools for disks start other programs, a node journalctl, and the command line ssh and a browser",
+        advice: "only hypervisor, router, proxy and the tools for disks start other programs, a node journalctl, and the command line ssh and a browser",
     },
 ];
 
