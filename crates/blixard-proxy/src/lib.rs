@@ -35,6 +35,8 @@ mod sandbox;
 mod setup;
 mod statistics;
 mod supervisor;
+#[cfg(test)]
+mod tests;
 mod tunnel;
 mod upload;
 
