@@ -3,10 +3,14 @@
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use http::Version;
+use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use super::fixture::*;
 use super::wire::{Wire, eventually, soon};
+use crate::activity::{Activity, WatchedSocket};
 use crate::clients::Clients;
 use crate::limits::Limits;
 
@@ -59,6 +63,22 @@ async fn idle_connections_of_clients_and_to_backends_are_closed() {
 
     fixture.proxy.routes.close_idle_connections();
     guest.closed().await;
+}
+
+#[tokio::test]
+async fn a_connection_is_not_idle_while_the_end_of_a_response_waits_for_the_client() {
+    let peer = TestBackend::listen();
+    let mut socket = WatchedSocket::new(TcpStream::connect(peer.address).await.unwrap());
+    let activity = Activity::new();
+    socket.report_to(&activity, Version::HTTP_11);
+    drop(activity.begin_request());
+    while timeout(SHORT, socket.write(&[0; 1 << 16])).await.is_ok() {}
+
+    let limits = Limits {
+        idle: SHORT / 10,
+        ..long_limits()
+    };
+    assert!(timeout(SHORT, activity.expired(&limits)).await.is_err());
 }
 
 #[tokio::test]
