@@ -16,6 +16,7 @@ use crate::cluster::{
 use crate::device::DeviceChange;
 use crate::disk::{Failover, StorageReport};
 use crate::document::DocumentsSecret;
+use crate::domain::{AuthorityChange, DomainChange};
 use crate::host::RunReport;
 use crate::image::{BootRecord, Image, PrefetchReason};
 use crate::lease::AvailabilityChange;
@@ -31,6 +32,7 @@ use crate::pool::PoolChange;
 use crate::stamp::StampReport;
 use crate::team::TeamChange;
 use crate::trash::TrashChange;
+use crate::vm::DomainName;
 use crate::vm::{
     BootMode, DefineVm, Difference, GuestHalt, GuestReport, Network, Observed, PolicyChange,
     VmChange, VmName, VmSpec, VolumeDefinition,
@@ -497,6 +499,10 @@ pub enum Change {
         /// Its new limit.
         limit: Option<TargetLimit>,
     },
+    /// Changes the settings of a domain, or records a step towards its certificate.
+    Domain(DomainName, DomainChange),
+    /// Changes the CA for the domains with a suffix.
+    Authority(String, Box<AuthorityChange>),
 }
 
 impl Change {

@@ -19,6 +19,8 @@ pub mod definition;
 pub mod device;
 pub mod disk;
 pub mod document;
+#[doc(hidden)]
+pub mod domain;
 mod encoding;
 mod error_code;
 mod event;
@@ -125,7 +127,7 @@ pub use names::{
     VolumeName,
 };
 pub use network::{
-    BRIDGE_PATTERN, ConnectedClient, Grant, LanDefinition, Lans, ListenedPort, MeshRoutes,
+    BRIDGE_PATTERN, Backend, ConnectedClient, Grant, LanDefinition, Lans, ListenedPort, MeshRoutes,
     NameScope, PrivateNetwork, Reachability, RoutedGuest, RouterConfig, SUBNET_PATTERN, Subnet,
 };
 pub use notification::{
@@ -159,13 +161,13 @@ pub use trash::{Restoration, TrashChange};
 pub use vm::{
     Allow, Applies, BackupPolicy, BootDevice, BootMode, CardDefinition, CardModel, CdDrive,
     CloudInitReport, ContainerSettings, CpuModel, DefineVm, Definitions, Desired, Difference,
-    DiskBus, DiskDefinition, Firmware, FirstBoot, GuestHalt, GuestReport, GuestSize, GuestSystem,
-    Hardware, HealthCheck, Hours, ImageNeeds, LAZY_BYTES_MIN, LanAddress, Listeners, MacAddress,
-    Mebibytes, Network, NetworkShare, Observed, OnHostShutdown, Outbound, Phase, Placement,
-    PlacementRules, Policies, Policy, PolicyChange, PolicySetting, Ports, Power, Protocol,
-    Publication, PublishedPort, Resize, RestartPolicy, Retention, Rpo, Schedule, Seed,
-    SnapshotPolicy, Strategy, SystemUuid, Vm, VmChange, VmDefinition, VmName, VmPhase,
-    VolumeDefinition,
+    DiskBus, DiskDefinition, DomainGrant, DomainName, DomainProtocol, DomainRoute, Firmware,
+    FirstBoot, GuestHalt, GuestReport, GuestSize, GuestSystem, Hardware, HealthCheck, Hours,
+    ImageNeeds, LAZY_BYTES_MIN, LanAddress, Listeners, MacAddress, Mebibytes, Network,
+    NetworkShare, Observed, OnHostShutdown, Outbound, Phase, Placement, PlacementRules, Policies,
+    Policy, PolicyChange, PolicySetting, Ports, Power, Protocol, Publication, PublishedPort,
+    Resize, RestartPolicy, Retention, Rpo, Schedule, Seed, SnapshotPolicy, Strategy, SystemUuid,
+    Vm, VmChange, VmDefinition, VmName, VmPhase, VolumeDefinition,
 };
 
 #[doc(hidden)]

@@ -161,6 +161,14 @@ pub const CDS_MAX: usize = 4;
 pub const LANS_MAX: usize = 256;
 /// Rules that let other VMs connect to one VM.
 pub const RULES_MAX: usize = 64;
+/// Domains of a cluster.
+pub const DOMAINS_MAX: usize = 1000;
+/// CAs of a cluster.
+pub const AUTHORITIES_MAX: usize = 16;
+/// Domains of one VM, and grants of domains to one project.
+pub const DOMAINS_PER_VM_MAX: usize = 64;
+/// Size of a chain of certificates in PEM, and that of its key.
+pub const CERTIFICATE_BYTES_MAX: usize = 32 << 10;
 /// Published ports of one vm.
 pub const PUBLISH_MAX: usize = 64;
 /// Virtual processors of one vm in the state.

@@ -18,6 +18,7 @@ use crate::copies::CopiesRefusal;
 use crate::definition::DefinitionRefusal;
 use crate::device::DeviceRefusal;
 use crate::disk::DiskRefusal;
+use crate::domain::DomainRefusal;
 use crate::explanation::Explanation;
 use crate::failover::FailoverRefusal;
 use crate::image::ImageRefusal;
@@ -77,6 +78,7 @@ pub(crate) enum TopicRefusal {
     Notification(NotificationRefusal),
     Team(TeamRefusal),
     Trash(TrashRefusal),
+    Domain(DomainRefusal),
 }
 
 impl Refusal {
@@ -120,6 +122,7 @@ impl Refusal {
             TopicRefusal::Notification(refusal) => refusal.explain(),
             TopicRefusal::Team(refusal) => refusal.explain(),
             TopicRefusal::Trash(refusal) => refusal.explain(),
+            TopicRefusal::Domain(refusal) => refusal.explain(),
         }
     }
 }
@@ -148,6 +151,7 @@ rejections_from! {
     Definition: DefinitionRefusal,
     Device: DeviceRefusal,
     Disk: DiskRefusal,
+    Domain: DomainRefusal,
     Failover: FailoverRefusal,
     Image: ImageRefusal,
     Job: JobRefusal,

@@ -17,6 +17,7 @@ use crate::cluster::{
 use crate::device::Devices;
 use crate::disk::{Deletion, Disk, Storage};
 use crate::document::DocumentsSecret;
+use crate::domain::{Authority, DomainSettings};
 use crate::host::Runs;
 use crate::image::{BootRecord, Image, Prefetch, Starts};
 use crate::lease::Availability;
@@ -29,6 +30,7 @@ use crate::point::Points;
 use crate::pool::Pools;
 use crate::stamp::DiskHistory;
 use crate::team::Teams;
+use crate::vm::DomainName;
 use crate::vm::{BootMode, Definitions, GuestHalt, GuestReport, Policies, Vm, VmOptions};
 use crate::{
     Audit, ClusterId, DiskId, EndpointId, History, ImageId, NodeId, Outcome, RequestKey, TokenId,
@@ -162,6 +164,14 @@ pub struct State {
     #[serde(skip)]
     #[doc(hidden)]
     pub histories: BTreeMap<DiskId, DiskHistory>,
+    /// Certificates and health checks of domains.
+    #[serde(skip)]
+    #[doc(hidden)]
+    pub domains: BTreeMap<DomainName, DomainSettings>,
+    /// CAs that issue certificates, by the suffix of their names.
+    #[serde(skip)]
+    #[doc(hidden)]
+    pub authorities: BTreeMap<String, Authority>,
     /// See [`State::build_index`]. No snapshot has it.
     #[serde(skip)]
     #[doc(hidden)]

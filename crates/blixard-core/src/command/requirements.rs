@@ -5,6 +5,7 @@ use crate::VolumeName;
 use crate::cluster::{ClientRole, FeatureLevel};
 use crate::device::DeviceChange;
 use crate::disk::StorageReport;
+use crate::domain::{AuthorityChange, DomainChange};
 use crate::host::HostFeature;
 use crate::lease::AvailabilityChange;
 use crate::migration::{MigrationChange, MigrationStep};
@@ -18,6 +19,8 @@ impl Change {
     pub fn level(&self) -> FeatureLevel {
         match self {
             Self::ReportStamp(..)
+            | Self::Domain(..)
+            | Self::Authority(..)
             | Self::LimitTarget { .. }
             | Self::Operation(_, OperationChange::Recover(_) | OperationChange::ImportVm(_)) => {
                 FeatureLevel::FIFTH
@@ -199,6 +202,11 @@ impl Change {
     pub fn least_role(&self) -> Option<ClientRole> {
         match self {
             Self::AddJob { job, .. } if job.schedule.is_some() => None,
+            Self::Domain(_, DomainChange::Step(..)) => None,
+            Self::Authority(_, change) => match **change {
+                AuthorityChange::Set(..) | AuthorityChange::Delete => Some(ClientRole::Admin),
+                AuthorityChange::ReplaceAccount(..) => None,
+            },
             Self::AddJob {
                 job:
                     Job {
@@ -260,6 +268,7 @@ impl Change {
             | Self::Trash(_)
             | Self::Policy(_)
             | Self::Attachment(..)
+            | Self::Domain(..)
             | Self::DeleteVm(_) => Some(ClientRole::Operator),
             Self::Team(change) => change.least_role(),
             Self::Operation(_, change) if change.is_request() => Some(ClientRole::Operator),

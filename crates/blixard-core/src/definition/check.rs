@@ -4,6 +4,7 @@ use super::refusal::DefinitionRefusal;
 use crate::Rejection;
 use crate::cluster::FeatureLevel;
 use crate::document::ConfigFile;
+use crate::domain::DomainRefusal;
 use crate::image::{Image, ImageKind};
 use crate::limits::{
     CONFIG_FILES_MAX, Checked, DESCRIPTION_CHARS_MAX, DISK_MIB_MAX, DISKS_MAX, MEMORY_MIB_MAX,
@@ -221,6 +222,9 @@ fn lan_card(card: &CardDefinition) -> Checked {
     if card.has_rules() || !card.allow.is_empty() || !card.publish.is_empty() {
         return Err(DefinitionRefusal::LanCardHasRules.into());
     }
+    if !card.domains.is_empty() {
+        return Err(DomainRefusal::NeedsPrivateNetwork.into());
+    }
     match (card.ip, card.gateway) {
         (None, Some(_)) => Err(DefinitionRefusal::GatewayNeedsAddress.into()),
         (Some(ip), Some(gateway)) if ip.address == gateway => {
@@ -241,6 +245,9 @@ fn main_card(card: &CardDefinition) -> Checked {
     at_most("rules", card.allow.len(), RULES_MAX)?;
     if !card.isolate && !card.allow.iter().all(Allow::names_project) {
         return Err(DefinitionRefusal::RulesNeedIsolation.into());
+    }
+    if !card.domains.is_empty() && !card.is_private() {
+        return Err(DomainRefusal::NeedsPrivateNetwork.into());
     }
     if card.needs_router() && !card.is_private() {
         return Err(DefinitionRefusal::NeedsPrivateNetwork.into());

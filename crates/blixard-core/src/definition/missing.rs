@@ -1,4 +1,4 @@
-//! Fits the definition of a restored VM or volume to a cluster that has lost some of its pools or devices.
+//! Fits the definition of a restored VM or volume to a cluster that has lost some of its pools, devices or domains.
 
 use crate::vm::VmDefinition;
 use crate::{NodeId, PoolName, State};
@@ -30,8 +30,8 @@ impl State {
         ))
     }
 
-    /// Removes from a definition the pool and the devices that no host has. With `node`, only the pools and devices of
-    /// that node count. Returns a sentence for the user about each removal.
+    /// Removes from a definition the pool, the devices and the domains that no host has. With `node`, only the pools and
+    /// devices of that node count. Returns a sentence for the user about each removal.
     #[doc(hidden)]
     pub fn leave_out_missing(&self, vm: &mut VmDefinition, node: Option<NodeId>) -> Vec<String> {
         let mut notes =
@@ -45,6 +45,20 @@ impl State {
             }
             exists
         });
+
+        let project = vm.name.project().to_owned();
+        for card in &mut vm.network_cards {
+            card.domains.retain(|route| {
+                let is_possible = self.can_serve(&project, route);
+                if !is_possible {
+                    let name = &route.name;
+                    notes.push(format!(
+                        "the host or the grant of domain {name} is gone, so the VM no longer has it"
+                    ));
+                }
+                is_possible
+            });
+        }
         notes
     }
 }

@@ -13,7 +13,7 @@
 //! refusal.rs    the refusals of this topic
 //! ```
 //!
-//! Uses `access`, `backup`, `cluster`, `container`, `copies`, `device`, `disk`, `document`, `host`, `image`, `job`,
+//! Uses `access`, `backup`, `cluster`, `container`, `copies`, `device`, `disk`, `document`, `domain`, `host`, `image`, `job`,
 //! `lifecycle`, `network`, `placement`, `point`, `pool`, `project`, `vm`, `volume`.
 
 mod change;

@@ -5,6 +5,7 @@ use super::refusal::DefinitionRefusal;
 use super::update::{is_update, update_steps};
 use crate::cluster::FeatureLevel;
 use crate::document::{ConfigFile, ConfigSource};
+use crate::domain;
 use crate::host::HostFeature;
 use crate::image::Image;
 use crate::limits::{self, VMS_MAX, check_limit};
@@ -129,6 +130,7 @@ pub(super) fn new_record(
     check_limit(state.vms.len(), VMS_MAX, "vms")?;
     volume::check_volumes(state, id, None, &definition)?;
     network::check_cards(state, id, &definition)?;
+    domain::check_routes(state, id, &definition)?;
     check_cds(state, &definition)?;
     state.check_pool_in(
         definition.name.project(),
@@ -169,6 +171,7 @@ pub(super) fn changed_record(
         &definition,
     )?;
     network::check_cards(state, before.id, &definition)?;
+    domain::check_routes(state, before.id, &definition)?;
     check_cds(state, &definition)?;
     state.check_pool_in(
         before.name.project(),

@@ -271,6 +271,12 @@ fn audited_operation(state: &State, command: &Command) -> Option<(AuditOperation
             AuditOperation::ChangeSettings,
             format!("delete network {name}"),
         ),
+        Change::Domain(name, change) => {
+            (AuditOperation::ChangeSettings, change.audit_object(name)?)
+        }
+        Change::Authority(suffix, change) => {
+            (AuditOperation::ChangeSettings, change.audit_object(suffix)?)
+        }
         Change::SetSubnet(subnet) => (AuditOperation::ChangeSettings, format!("subnet {subnet}")),
         Change::LabelNode(node, change) => {
             let set = change

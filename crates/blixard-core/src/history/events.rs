@@ -214,6 +214,8 @@ pub(crate) fn events_of(state: &State, command: &Command) -> Vec<EventKind> {
         | Change::ReportVmDisk { .. }
         | Change::DefineLan(_)
         | Change::DeleteLan(_)
+        | Change::Domain(..)
+        | Change::Authority(..)
         | Change::SetSubnet(_)
         | Change::LabelNode(..)
         | Change::LimitTarget { .. }

@@ -13,7 +13,7 @@
 //! refusal.rs     the refusals of this topic
 //! ```
 //!
-//! Uses `cluster`, `copies`, `disk`, `image`, `job`, `lease`, `lifecycle`, `migration`, `replica`, `team`, `vm`,
+//! Uses `cluster`, `copies`, `disk`, `domain`, `image`, `job`, `lease`, `lifecycle`, `migration`, `replica`, `team`, `vm`,
 //! `volume`.
 
 mod admission;

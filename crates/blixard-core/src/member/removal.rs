@@ -7,7 +7,9 @@ use super::refusal::MemberRefusal;
 use crate::cluster::{FeatureLevel, LogPosition};
 use crate::limits::{RECOVERIES_MAX, REMOVED_MAX, listed};
 use crate::vm::Power;
-use crate::{Answer, DiskId, ImageId, NodeId, Outcome, Rejection, State, migration, replica};
+use crate::{
+    Answer, DiskId, ImageId, NodeId, Outcome, Rejection, State, domain, migration, replica,
+};
 
 pub(crate) fn remove_node(state: &mut State, id: NodeId, force: bool) -> Outcome {
     let endpoint = state
@@ -36,6 +38,7 @@ pub(crate) fn remove_node(state: &mut State, id: NodeId, force: bool) -> Outcome
     state.pools.by_node.remove(&id);
     state.pools.locations.remove(&id);
     state.devices.by_node.remove(&id);
+    domain::distrust_keys(state);
     detach_vms_of(state, id);
     remove_copies_of(state, id);
     state.finish_deletions();

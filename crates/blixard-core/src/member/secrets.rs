@@ -1,6 +1,7 @@
 //! Finds out when the state loses the secrets of a target, a recipient or the identity provider,
 //! which nodes then erase from their files.
 
+use crate::domain::DomainChange;
 use crate::team::TeamChange;
 use crate::{Change, State};
 
@@ -14,6 +15,8 @@ impl State {
             Change::AddTarget { name, target } => {
                 targets.get(name).is_some_and(|known| known != target)
             }
+            Change::Domain(name, DomainChange::Delete) => self.domains.contains_key(name),
+            Change::Authority(suffix, _) => self.authorities.contains_key(suffix),
             Change::RemoveRecipient(name) => recipients.contains_key(name),
             Change::AddRecipient { name, recipient } => recipients
                 .get(name)

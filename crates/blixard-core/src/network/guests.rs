@@ -19,7 +19,7 @@ use crate::state::VmSet;
 use crate::vm::{CardDefinition, Listeners, Publication, Vm, VmDefinition};
 use crate::{LanName, Rejection, State, VmId};
 
-pub use config::{Grant, ListenedPort, MeshRoutes, NameScope, RoutedGuest, RouterConfig};
+pub use config::{Backend, Grant, ListenedPort, MeshRoutes, NameScope, RoutedGuest, RouterConfig};
 pub use reach::Reachability;
 
 pub(crate) use subnet::choose_subnet;

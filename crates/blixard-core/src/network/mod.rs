@@ -21,7 +21,7 @@ mod refusal;
 
 pub use addresses::{ConnectedClient, PrivateNetwork, SUBNET_PATTERN, Subnet};
 pub use guests::{
-    Grant, ListenedPort, MeshRoutes, NameScope, Reachability, RoutedGuest, RouterConfig,
+    Backend, Grant, ListenedPort, MeshRoutes, NameScope, Reachability, RoutedGuest, RouterConfig,
 };
 pub use lan::{BRIDGE_PATTERN, LanDefinition, Lans};
 

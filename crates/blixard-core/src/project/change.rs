@@ -5,7 +5,7 @@ use super::refusal::ProjectRefusal;
 use crate::limits::{self, Checked, PROJECTS_MAX, PUBLISH_MAX, check_limit, listed};
 use crate::pool::PoolRefusal;
 use crate::vm::{self, Outbound};
-use crate::{Answer, ImageId, Outcome, ProjectName, Rejection, State, UnixMs, image};
+use crate::{Answer, ImageId, Outcome, ProjectName, Rejection, State, UnixMs, domain, image};
 
 /// Last labels of the names under which ssh and DNS know guests.
 const RESERVED_NAMES: [&str; 2] = ["blixard", "internal"];
@@ -34,6 +34,7 @@ impl State {
                 || !project.targets.is_empty()
                 || !project.ports.is_empty()
                 || !project.devices.is_empty()
+                || !project.domains.is_empty()
                 || !project.pools.is_empty();
             if has_allowances || project.outbound != Outbound::All {
                 return Err(ProjectRefusal::DefaultHasAllowances.into());
@@ -54,6 +55,7 @@ impl State {
             .map(|project| &project.devices);
         self.check_added_devices(&project.devices, present)?;
         check_granted_pools(self, project)?;
+        domain::check_grants(self, name, &project.domains)?;
         for lan in &project.lans {
             self.lan(lan)?;
         }
@@ -147,6 +149,7 @@ pub(crate) fn delete_project(state: &mut State, name: &ProjectName) -> Outcome {
         }
         .into());
     }
+    domain::check_grants(state, name, &[])?;
 
     state.teams.projects.remove(name);
     state.policies.by_project.remove(name);

@@ -54,6 +54,12 @@ impl Project {
                 return refuse(self, what, format!("--ports {port}"));
             }
         }
+        for route in &card.domains {
+            if !self.domains.iter().any(|grant| grant.permits(route)) {
+                let grant = format!("{}@{}", route.name, route.at);
+                return refuse(self, format!("domain {grant}"), format!("--domain {grant}"));
+            }
+        }
         if card.network == Some(Network::User) && self.outbound != Outbound::All {
             let what = "the network user, which reaches the networks of its host";
             return refuse(self, what.to_owned(), "--outbound all".to_owned());

@@ -10,7 +10,7 @@
 //! refusal.rs       the refusals of this topic
 //! ```
 //!
-//! Uses `access`, `cluster`, `device`, `image`, `network`, `point`, `pool`, `vm`.
+//! Uses `access`, `cluster`, `device`, `domain`, `image`, `network`, `point`, `pool`, `vm`.
 
 mod change;
 mod confinement;

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::Architecture;
 use crate::image::Image;
-use crate::vm::{BootMode, Mebibytes, Outbound};
+use crate::vm::{BootMode, DomainGrant, Mebibytes, Outbound};
 use crate::{DeviceName, LanName, PoolName, ProjectName, TargetName, limits};
 
 /// Definition of a project. A limit without a value does not apply.
@@ -57,6 +57,11 @@ pub struct Project {
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     #[schemars(length(max = limits::POOLS_PER_NODE_MAX), !skip_serializing_if)]
     pub pools: BTreeSet<PoolName>,
+    /// Domains that its VMs may have, each as `NAME@NODE`, `NAME@KEY=VALUE` or `NAME@all`. A grant includes the names
+    /// below it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(length(max = limits::DOMAINS_PER_VM_MAX), !skip_serializing_if)]
+    pub domains: Vec<DomainGrant>,
 }
 
 fn default_outbound() -> Outbound {
@@ -78,6 +83,7 @@ impl Project {
             outbound: default_outbound(),
             devices: BTreeSet::new(),
             pools: BTreeSet::new(),
+            domains: Vec::new(),
         }
     }
 
@@ -112,6 +118,7 @@ impl fmt::Display for Project {
             ("ports", list(&self.ports)),
             ("devices", list(&self.devices)),
             ("pools", list(&self.pools)),
+            ("domains", list(&self.domains)),
         ];
         for (key, value) in properties.iter().filter(|(_, value)| !value.is_empty()) {
             write!(f, "{key}={value} ")?;

@@ -16,9 +16,9 @@ use crate::lease::AvailabilityChange;
 use crate::limits::{self, ANSWERED_MAX};
 use crate::{
     Answer, Change, Command, NodeId, Outcome, Rejection, RequestKey, UnixMs, access, attachment,
-    backup, copies, definition, device, disk, failover, history, host, image, job, lifecycle,
-    login, member, migration, network, notification, operation, policy, pool, replica, team, trash,
-    vm, volume,
+    backup, copies, definition, device, disk, domain, failover, history, host, image, job,
+    lifecycle, login, member, migration, network, notification, operation, policy, pool, replica,
+    team, trash, vm, volume,
 };
 
 impl State {
@@ -278,6 +278,8 @@ impl State {
                 }
                 failover::change_availability(self, change, at)
             }
+            Change::Domain(name, change) => domain::change_domain(self, name, change, at),
+            Change::Authority(suffix, change) => domain::change_authority(self, suffix, change),
             Change::DefineLan(lan) => network::define_lan(self, lan),
             Change::DeleteLan(name) => network::delete_lan(self, name),
             Change::LabelNode(node, change) => member::label_node(self, *node, change),

@@ -175,6 +175,16 @@ const SECTIONS: &[Section] = &[
         encode: |state| unless_default(&state.histories),
         decode: |state, json| from_json(json).map(|value| state.histories = value),
     },
+    Section {
+        name: "domains",
+        encode: |state| unless_default(&state.domains),
+        decode: |state, json| from_json(json).map(|value| state.domains = value),
+    },
+    Section {
+        name: "authorities",
+        encode: |state| unless_default(&state.authorities),
+        decode: |state, json| from_json(json).map(|value| state.authorities = value),
+    },
 ];
 
 /// Error for an encoded command or state that cannot be decoded.

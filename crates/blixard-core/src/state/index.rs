@@ -19,13 +19,14 @@ fn node_of(vm: &Vm) -> Option<NodeId> {
 
 impl VmSet {
     /// Returns the sets to which a VM with this node may belong.
-    fn all(node: Option<NodeId>) -> [Self; 6] {
+    fn all(node: Option<NodeId>) -> [Self; 7] {
         [
             Self::On(node),
             Self::ExclusiveOn(node),
             Self::Replicated,
             Self::InLan,
             Self::Publishing,
+            Self::WithDomains,
             Self::NeedingRouter,
         ]
     }
@@ -37,6 +38,7 @@ impl VmSet {
             Self::Replicated => state.replicas_wanted(vm) > 0,
             Self::InLan => state.definition(vm).lan_cards().next().is_some(),
             Self::Publishing => !state.definition(vm).card().publish.is_empty(),
+            Self::WithDomains => !state.definition(vm).card().domains.is_empty(),
             Self::NeedingRouter => state.definition(vm).card().needs_router(),
         }
     }

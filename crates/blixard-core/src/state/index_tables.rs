@@ -21,6 +21,8 @@ pub(crate) enum VmSet {
     InLan,
     /// VMs with published ports.
     Publishing,
+    /// VMs with domains.
+    WithDomains,
     /// VMs that run only on a node with a router.
     NeedingRouter,
 }

@@ -135,6 +135,7 @@ fn reach_of(state: &State, change: &Change) -> Reach {
         Change::Team(TeamChange::AddImage(added)) => Reach::of(Some(added.project.as_str())),
         Change::Team(TeamChange::RemoveImage(project, _)) => Reach::of(Some(project.as_str())),
 
+        Change::Domain(name, _) => Reach::of(Some(state.project_of_domain(name))),
         Change::Policy(change) => Reach::of(Some(change.name().project())),
 
         Change::ConnectClient { .. } | Change::Trash(TrashChange::Empty(_)) => Reach::AnyProject,

@@ -12,7 +12,7 @@
 //! claims.rs      compares a rule with the claims of a token
 //! ```
 //!
-//! Uses `access`, `cluster`, `image`, `migration`, `operation`, `project`, `trash`, `vm`.
+//! Uses `access`, `cluster`, `domain`, `image`, `migration`, `operation`, `project`, `trash`, `vm`.
 
 mod authorize;
 mod change;

@@ -80,7 +80,7 @@ impl TeamChange {
     pub(crate) fn needs_fifth_level(&self) -> bool {
         match self {
             Self::CreateProject(project) | Self::DefineProject(project) => {
-                !project.pools.is_empty()
+                !project.pools.is_empty() || !project.domains.is_empty()
             }
             Self::SetProvider(Some(provider)) => provider.device_client.is_some(),
             _ => false,

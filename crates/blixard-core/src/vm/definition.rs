@@ -11,6 +11,7 @@ mod compare;
 mod container;
 mod cpu;
 mod defaults;
+mod domain;
 mod hardware;
 mod hours;
 mod lan_address;
@@ -43,6 +44,7 @@ pub use compare::Difference;
 pub use container::{ContainerSettings, HealthCheck, NetworkShare};
 pub use cpu::{CpuModel, OnHostShutdown};
 pub use defaults::{GuestSystem, ImageNeeds};
+pub use domain::{DomainGrant, DomainName, DomainProtocol, DomainRoute};
 pub use hardware::{BootDevice, CardModel, CdDrive, DiskBus, Hardware, SystemUuid};
 pub use hours::Hours;
 pub use lan_address::{LanAddress, MacAddress};
@@ -374,6 +376,7 @@ impl VmDefinition {
         }
         for card in &mut clone.network_cards {
             card.publish = Vec::new();
+            card.domains = Vec::new();
             card.ip = None;
             card.gateway = None;
             card.mac = None;
@@ -395,6 +398,10 @@ impl VmDefinition {
             return FeatureLevel::FIFTH;
         }
         if self.container.needs_fifth_level() || !self.first_boot.inline_files.is_empty() {
+            return FeatureLevel::FIFTH;
+        }
+        let mut cards = self.network_cards.iter();
+        if cards.any(|card| !card.domains.is_empty()) {
             return FeatureLevel::FIFTH;
         }
         let is_newer = self.hardware.nested.is_some()
@@ -448,6 +455,7 @@ impl VmDefinition {
         static NONE: CardDefinition = CardDefinition {
             network: None,
             publish: Vec::new(),
+            domains: Vec::new(),
             isolate: false,
             allow: Vec::new(),
             outbound: Outbound::All,

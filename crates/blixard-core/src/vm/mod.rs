@@ -33,10 +33,11 @@ mod run;
 pub use definition::{
     Allow, Applies, BackupPolicy, BootDevice, CardDefinition, CardModel, CdDrive,
     ContainerSettings, CpuModel, DefineVm, Definitions, Difference, DiskBus, DiskDefinition,
-    FirstBoot, GuestSystem, Hardware, HealthCheck, Hours, ImageNeeds, LanAddress, Listeners,
-    MacAddress, Mebibytes, Network, NetworkShare, OnHostShutdown, Outbound, PlacementRules, Policy,
-    PolicySetting, Ports, Publication, Retention, Rpo, Schedule, SnapshotPolicy, SystemUuid,
-    VmDefinition, VolumeDefinition,
+    DomainGrant, DomainName, DomainProtocol, DomainRoute, FirstBoot, GuestSystem, Hardware,
+    HealthCheck, Hours, ImageNeeds, LanAddress, Listeners, MacAddress, Mebibytes, Network,
+    NetworkShare, OnHostShutdown, Outbound, PlacementRules, Policy, PolicySetting, Ports,
+    Publication, Retention, Rpo, Schedule, SnapshotPolicy, SystemUuid, VmDefinition,
+    VolumeDefinition,
 };
 #[allow(deprecated, reason = "released items stay")]
 pub use options::VmOptions;

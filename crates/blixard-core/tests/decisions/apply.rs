@@ -889,6 +889,7 @@ fn each_change_requires_its_role() {
             "ReportLogin",
             "AddTarget",
             "LimitTarget",
+            "Authority",
             "RemoveTarget",
         ],
         &[
@@ -917,6 +918,7 @@ fn each_change_requires_its_role() {
             "DeleteVolume",
             "FailOver",
             "ConnectClient",
+            "Domain",
             "Move",
             "CancelJobs",
             "Trash",

@@ -366,6 +366,10 @@ pub(crate) fn changes() -> Vec<(&'static str, Change)> {
             2 << 20,
             "08:00-23:00 Europe/Berlin",
         )])
+        .chain([
+            crate::domains::upload("wiki.example.org"),
+            crate::domains::set_authority("home.arpa", "https://ca.home.arpa/directory"),
+        ])
         .map(|change| (file_of(&change), change))
         .collect()
 }
@@ -463,6 +467,8 @@ fn file_of(change: &Change) -> &'static str {
         Change::Device(_) => "device",
         Change::ReportStamp(..) => "report_stamp",
         Change::LimitTarget { .. } => "limit_target",
+        Change::Domain(..) => "domain",
+        Change::Authority(..) => "authority",
     }
 }
 

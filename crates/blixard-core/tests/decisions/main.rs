@@ -22,6 +22,7 @@ mod definitions;
 mod devices;
 mod disks;
 mod documents;
+mod domains;
 mod evictions;
 mod generator;
 mod golden;

@@ -2,14 +2,16 @@
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, SocketAddrV4};
 
 use serde::{Deserialize, Serialize};
 
 use crate::access::Rights;
 use crate::cluster::ClientRole;
 use crate::network::addresses::Subnet;
-use crate::vm::{Allow, Outbound, Ports, Protocol, PublishedPort, Vm, VmDefinition};
+use crate::vm::{
+    Allow, DomainProtocol, Listeners, Outbound, Ports, Protocol, PublishedPort, Vm, VmDefinition,
+};
 use crate::{EndpointId, NodeId, ProjectName, State, VmId};
 
 /// All that the router of one node knows about the cluster. Routers outlive an upgrade, so a new field needs a default.
@@ -30,6 +32,19 @@ pub struct RouterConfig {
     pub names: BTreeMap<String, Ipv4Addr>,
     /// Published ports on which this node listens.
     pub ports: Vec<ListenedPort>,
+    /// Ports of guests to which the proxy of this node may connect.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub backends: BTreeSet<Backend>,
+}
+
+/// Port of a guest that serves a domain.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct Backend {
+    /// Address and port of the guest.
+    pub address: SocketAddrV4,
+    /// True if the guest sees the address of each client, instead of the proxy's.
+    pub sees_clients: bool,
 }
 
 /// VM or client of a router's own node.
@@ -84,6 +99,11 @@ impl RouterConfig {
             scope: None,
         });
         config
+    }
+
+    /// Returns true if the node carries connections from the outside, whether or not it has guests.
+    pub fn listens(&self) -> bool {
+        !self.ports.is_empty() || !self.backends.is_empty()
     }
 
     /// Returns the address of a VM for the guest at `asker`. The name is `VM` or `VM.PROJECT`.
@@ -333,6 +353,23 @@ impl State {
                 config.arriving.insert(address);
             }
 
+            // For the mesh, the proxy of a node is one more client of a published port.
+            for route in &member.definition.card().domains {
+                let target = (address, Protocol::Tcp, route.port);
+                if route.at.include(node) {
+                    let has_lan = member.definition.lan_cards().next().is_some();
+                    config.backends.insert(Backend {
+                        address: SocketAddrV4::new(address, route.port),
+                        sees_clients: route.protocol == DomainProtocol::Tls && !has_lan,
+                    });
+                    routes.listened.insert(target);
+                }
+                if is_here {
+                    let listeners = routes.listeners.entry(target).or_default();
+                    listeners.extend(other_endpoints(self, me, &route.at));
+                }
+            }
+
             // A guest that shuts down still serves its clients.
             if !member.vm.should_run() && !member.vm.may_have_guest() {
                 continue;
@@ -353,15 +390,8 @@ impl State {
                     routes.listened.insert(target);
                 }
                 if is_here && let Some(nodes) = &published.at {
-                    let others = self
-                        .nodes
-                        .values()
-                        .filter(|other| other.id != me && nodes.include(other));
-                    routes
-                        .listeners
-                        .entry(target)
-                        .or_default()
-                        .extend(others.map(|other| other.endpoint));
+                    let listeners = routes.listeners.entry(target).or_default();
+                    listeners.extend(other_endpoints(self, me, nodes));
                 }
             }
         }
@@ -378,6 +408,18 @@ impl State {
         }
         Some((config, routes))
     }
+}
+
+/// Returns the keys of the nodes among `nodes`, without `me`.
+fn other_endpoints(
+    state: &State,
+    me: NodeId,
+    nodes: &Listeners,
+) -> impl Iterator<Item = EndpointId> {
+    let others = state.nodes.values();
+    others
+        .filter(move |other| other.id != me && nodes.include(other))
+        .map(|other| other.endpoint)
 }
 
 fn network_members(state: &State) -> Vec<Member<'_>> {
@@ -449,6 +491,7 @@ fn routed_guest(member: &Member<'_>, sources: &Sources<'_>) -> RoutedGuest {
         grants: sources.grants(member),
         remote_ports: remote
             .map(|published| (published.port.protocol, published.port.guest_port))
+            .chain(card.domains.iter().map(|route| (Protocol::Tcp, route.port)))
             .collect(),
         has_lan: member.definition.lan_cards().next().is_some(),
         has_lan_gateway: leading.any(|card| card.ip.is_none() || card.gateway.is_some()),

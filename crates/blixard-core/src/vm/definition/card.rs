@@ -7,6 +7,7 @@ use std::str::FromStr;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::domain::DomainRoute;
 use super::hardware::CardModel;
 use super::lan_address::{LanAddress, MacAddress};
 use super::text::{self, Text, shortened, traits_from_text};
@@ -67,6 +68,11 @@ pub struct CardDefinition {
     #[serde(skip_serializing_if = "is_default", with = "text::one")]
     #[schemars(!skip_serializing_if, with = "String", regex(pattern = "^(virtio|e1000e)$"))]
     pub model: CardModel,
+    /// Domains under which hosts serve the guest with HTTPS, each as `NAME[:PORT][/h2c|/tls]`, then `@NODE`, `@KEY=VALUE`
+    /// or `@all`.
+    #[serde(skip_serializing_if = "is_default")]
+    #[schemars(!skip_serializing_if, length(max = limits::DOMAINS_PER_VM_MAX))]
+    pub domains: Vec<DomainRoute>,
 }
 
 /// Network that a card is connected to.
@@ -182,12 +188,27 @@ impl CardDefinition {
 
     /// Returns true if the card cannot work as it is defined in the user-mode network.
     pub fn needs_router(&self) -> bool {
-        self.has_rules() || self.publish.iter().any(|published| published.at.is_some())
+        self.has_rules()
+            || self.publish.iter().any(|published| published.at.is_some())
+            || !self.domains.is_empty()
     }
 }
 
 impl Listeners {
-    pub(crate) fn include(&self, node: &Node) -> bool {
+    /// Reads the part after the `@` of a published port or a domain.
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        if text.eq_ignore_ascii_case("all") {
+            return Some(Self::All);
+        }
+        if let Ok(node) = text.parse() {
+            return Some(Self::Node(node));
+        }
+        let (key, value) = label(text)?;
+        Some(Self::Label(key, value))
+    }
+
+    /// Returns true if a node is one of these.
+    pub fn include(&self, node: &Node) -> bool {
         match self {
             Self::Node(id) => node.id == *id,
             Self::Label(key, value) => node.labels.get(key) == Some(value),
@@ -264,16 +285,14 @@ fn label(text: &str) -> Option<(String, String)> {
     Some((key.to_owned(), value.to_owned()))
 }
 
-/// Reads the part of a published port after the `@`.
-fn listeners(text: &str) -> Option<Listeners> {
-    if text.eq_ignore_ascii_case("all") {
-        return Some(Listeners::All);
+impl fmt::Display for Listeners {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Node(node) => write!(f, "{node}"),
+            Self::Label(key, value) => write!(f, "{key}={value}"),
+            Self::All => f.write_str("all"),
+        }
     }
-    if let Ok(node) = text.parse() {
-        return Some(Listeners::Node(node));
-    }
-    let (key, value) = label(text)?;
-    Some(Listeners::Label(key, value))
 }
 
 impl Text for Network {
@@ -331,7 +350,7 @@ impl Text for Publication {
             return Ok(Self { port, at: None });
         };
 
-        match listeners(nodes) {
+        match Listeners::parse(nodes) {
             Some(at) => Ok(Self { port, at: Some(at) }),
             None => Err(format!(
                 "{:?} names no nodes after the @: expected a number, KEY=VALUE or all",
@@ -343,9 +362,7 @@ impl Text for Publication {
     fn text(&self) -> String {
         match &self.at {
             None => self.port.to_string(),
-            Some(Listeners::Node(node)) => format!("{}@{node}", self.port),
-            Some(Listeners::Label(key, value)) => format!("{}@{key}={value}", self.port),
-            Some(Listeners::All) => format!("{}@all", self.port),
+            Some(nodes) => format!("{}@{nodes}", self.port),
         }
     }
 }

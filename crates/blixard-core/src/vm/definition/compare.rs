@@ -125,6 +125,7 @@ impl VmDefinition {
             gateway: _,
             mac: _,
             model: _,
+            domains,
         } = self.card();
         let ports = if publish.is_empty() {
             "no ports".to_owned()
@@ -169,6 +170,7 @@ impl VmDefinition {
             Property::new("network_cards.isolate", Now, [isolate]),
             Property::new("network_cards.allow", Now, sorted(allow)),
             Property::new("network_cards.outbound", Now, [outbound]),
+            Property::new("network_cards.domains", Now, sorted(domains)),
             Property::new("firmware", NextStart, firmware),
             Property::new("cdrom", Never, [cdrom]),
             Property::new("screen", NextStart, [screen]),

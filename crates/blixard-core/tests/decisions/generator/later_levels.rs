@@ -51,6 +51,7 @@ pub(super) fn change() -> impl Strategy<Value = Change> {
         3 => crate::attachments::any_change(),
         5 => crate::pools::any_change(),
         3 => crate::devices::any_change(),
+        2 => crate::domains::any_change(),
         14 => crate::points::any_change(),
         1 => (0_u64..3).prop_map(|mib| crate::target_limits::limit_nas(mib << 20, "22:00-06:00")),
         8 => crate::operations::any_change(any_vm(), node_id()),
