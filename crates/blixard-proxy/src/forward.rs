@@ -50,15 +50,30 @@ struct Lease {
     active: ActiveRequest,
 }
 
-/// Answers a request on port 80.
+/// Returns the token in the path of an ACME challenge. The answer repeats it, so it may have only the characters of
+/// Base64.
+fn challenge_token(path: &str) -> Option<&str> {
+    let token = path.strip_prefix("/.well-known/acme-challenge/")?;
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
+    if token.is_empty() || !token.bytes().all(is_allowed) {
+        return None;
+    }
+    Some(token)
+}
+
+/// Answers a request on port 80: a challenge of a CA with its key authorization, and all else with a redirect.
 pub(crate) fn redirect(
     proxy: &Proxy,
     head: &request::Parts,
 ) -> Result<Response<Full<Bytes>>, Failure> {
     let target = Target::of(head)?;
     let name = target.name().to_ascii_lowercase();
-    if proxy.routes.get(&name).is_none() {
-        return Err(Failure::UnknownName);
+    let route = proxy.routes.get(&name).ok_or(Failure::UnknownName)?;
+    if let Some(thumbprint) = &route.domain.thumbprint
+        && let Some(token) = challenge_token(target.path.as_str())
+    {
+        let authorization = format!("{token}.{thumbprint}");
+        return Ok(Response::new(Full::from(authorization)));
     }
 
     let path = if target.path == "*" {

@@ -25,6 +25,8 @@ pub struct Domain {
     pub certificate: Option<Certificate>,
     /// Path that health checks request. Without a path, a health check only connects.
     pub health_path: Option<String>,
+    /// Thumbprint of the ACME account for whose challenges port 80 answers.
+    pub thumbprint: Option<String>,
     /// The VMs that should be running. Without any, requests get the status 503.
     pub backends: Vec<SocketAddrV4>,
 }

@@ -15,6 +15,7 @@
 #![doc(hidden)]
 
 mod advertisements;
+mod backends;
 pub mod control;
 pub mod decoders;
 mod destinations;

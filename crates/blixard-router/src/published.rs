@@ -7,7 +7,7 @@ use std::os::fd::OwnedFd;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use blixard_core::{ListenedPort, Protocol};
+use blixard_core::{ListenedPort, Protocol, RouterConfig};
 use blixard_runtime::tasks;
 use parking_lot::Mutex;
 use socket2::{SockRef, Socket};
@@ -22,9 +22,11 @@ use crate::router::Router;
 use crate::sockets;
 
 /// Range of the source addresses that a guest sees when it may not see the client's own. Each node uses the address in
-/// this /16 that ends with its number: two nodes with the same source address would sooner or later choose the same
+/// this /17 that ends with its number: two nodes with the same source address would sooner or later choose the same
 /// port. The range is reserved for benchmarks, so no real client has it.
 pub(crate) const NODES_IN_GUEST: Ipv4Addr = Ipv4Addr::new(198, 19, 0, 0);
+/// Bits of such an address that have the number of the node.
+pub(crate) const NODE_BITS: u32 = 0x7fff;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Idle time after which a tunnel's guest is probed, and the time between probes. A killed guest sends no reset.
 const TUNNEL_PROBE: Duration = Duration::from_secs(1);
@@ -77,21 +79,27 @@ impl Listeners {
     }
 }
 
-/// Creates a socket with the address that a guest sees for a client.
-fn socket_for(router: &Router, client: SocketAddr, listened: ListenedPort) -> io::Result<Socket> {
-    let config = &router.setup().config;
-    // Guests accept the cluster's logins only from the address of tunnels, so no other client may have it.
-    let source = match client.ip().to_canonical() {
+/// Returns the address that a guest sees for a client.
+pub(crate) fn source_for(config: &RouterConfig, client: IpAddr, hides_clients: bool) -> Ipv4Addr {
+    // Guests accept the cluster's logins only from the address of tunnels, and forwarded headers only from the addresses
+    // of proxies. So no other client may have one of these.
+    match client.to_canonical() {
         IpAddr::V4(ip)
             if !ip.is_loopback()
                 && ip != HOST_IN_GUEST
+                && ip.octets()[..2] != NODES_IN_GUEST.octets()[..2]
                 && !config.subnet.contains(ip)
-                && !listened.hides_clients =>
+                && !hides_clients =>
         {
             ip
         }
-        _ => Ipv4Addr::from_bits(NODES_IN_GUEST.to_bits() | u32::from(config.node as u16)),
-    };
+        _ => Ipv4Addr::from_bits(NODES_IN_GUEST.to_bits() | (config.node as u32 & NODE_BITS)),
+    }
+}
+
+/// Creates a socket with the address that a guest sees for a client.
+fn socket_for(router: &Router, client: SocketAddr, listened: ListenedPort) -> io::Result<Socket> {
+    let source = source_for(&router.setup().config, client.ip(), listened.hides_clients);
     sockets::transparent(
         SocketAddr::new(source.into(), 0),
         listened.port.protocol,
@@ -112,10 +120,9 @@ pub(crate) fn tunnel(guest: SocketAddr) -> io::Result<OwnedFd> {
     )?;
     socket.set_tcp_nodelay(true)?;
     socket.set_tcp_keepalive(&sockets::keep_alive(TUNNEL_PROBE, TUNNEL_PROBE))?;
-    match socket.connect(&guest.into()) {
-        Err(error) if error.raw_os_error() != Some(nix::libc::EINPROGRESS) => Err(error),
-        _ => socket.set_nonblocking(false).map(|()| socket.into()),
-    }
+    sockets::begin_connect(&socket, guest)?;
+    socket.set_nonblocking(false)?;
+    Ok(socket.into())
 }
 
 async fn serve_tcp(listener: TcpListener, router: Arc<Router>, listened: ListenedPort) {
@@ -210,5 +217,25 @@ async fn send_replies(flow: Arc<Flow>, listener: Arc<UdpSocket>, client: SocketA
             return client;
         };
         let _ = timeout(left, relay::receive(&flow.inside, reply)).await;
+    }
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_client_of_a_published_port_has_the_address_of_a_proxy() {
+        for (node, client, expected) in [
+            (1, "203.0.113.5", "203.0.113.5"),
+            (1, "198.19.128.1", "198.19.0.1"),
+            (0x8001, "2001:db8::1", "198.19.0.1"),
+        ] {
+            let mut config = RouterConfig::default();
+            config.node = node;
+            let source = source_for(&config, client.parse().unwrap(), false);
+            assert_eq!(source.to_string(), expected);
+        }
     }
 }

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use blixard_core::Subnet;
-use blixard_hypervisor::router::{GUESTS_SOCKET, GuestRequest, receive, send};
+use blixard_hypervisor::router::{GUESTS_SOCKET, GuestRequest, PROXY_SOCKET, receive, send};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
@@ -24,9 +24,9 @@ use tokio::runtime::{Handle, Runtime};
 
 use crate::control::{NODE_SOCKET, NodeRequest, NodeResponse, StartError};
 use crate::guests::Guests;
-use crate::namespace;
 use crate::published::{self, Listeners};
 use crate::router::Router;
+use crate::{backends, namespace};
 
 const LOCK_FILE: &str = "lock";
 /// Time for the last router to end.
@@ -121,6 +121,9 @@ fn start(arguments: &[OsString]) -> Result<(Runtime, Arc<Server>), StartError> {
         .listen(GUESTS_SOCKET, Server::serve_guest)
         .map_err(failed)?;
     server
+        .listen(PROXY_SOCKET, Server::serve_proxy)
+        .map_err(failed)?;
+    server
         .listen(NODE_SOCKET, Server::serve_node)
         .map_err(failed)?;
     drop(entered);
@@ -169,15 +172,17 @@ impl Server {
         let _ = fs::remove_file(name);
         let listener = UnixListener::bind(name).with_context(|| format!("listen on {name}"))?;
         let server = self.clone();
+        // A proxy runs as long as its router, so it must not keep the router running in turn.
+        let weight = usize::from(name != PROXY_SOCKET);
         let accept = move || {
             for client in listener.incoming() {
                 let server = server.clone();
                 let started = client.and_then(|client| {
                     std::thread::Builder::new().spawn(move || {
                         let _entered = server.runtime.enter();
-                        server.clients.fetch_add(1, Ordering::SeqCst);
+                        server.clients.fetch_add(weight, Ordering::SeqCst);
                         while serve(&server, &client).is_ok() {}
-                        server.clients.fetch_sub(1, Ordering::SeqCst);
+                        server.clients.fetch_sub(weight, Ordering::SeqCst);
                     })
                 });
                 // The client sees a closed connection, and tries again.
@@ -250,6 +255,13 @@ impl Server {
         }
     }
 
+    fn serve_proxy(&self, proxy: &UnixStream) -> io::Result<()> {
+        match backends::connect(&self.router, &receive(proxy)?.0) {
+            Ok(socket) => send(proxy, &Ok::<(), String>(()), &[socket.as_fd()]),
+            Err(error) => send(proxy, &Err::<(), String>(error.to_string()), &[]),
+        }
+    }
+
     /// Ends the process when it has neither guests nor a node, or its folder has been deleted.
     fn exit_when_unused(&self) -> ! {
         let signals = SignalFd::with_flags(
@@ -272,7 +284,7 @@ impl Server {
             {
                 is_asked_to_end = true;
             }
-            let awaits_node = !self.router.setup().config.ports.is_empty()
+            let awaits_node = self.router.setup().config.listens()
                 && last_used.elapsed() < NODE_TIMEOUT
                 && !is_asked_to_end;
             if !(is_used || awaits_node) || !Path::new(LOCK_FILE).exists() {

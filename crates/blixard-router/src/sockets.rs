@@ -72,6 +72,14 @@ pub(crate) async fn connect(socket: Socket, to: SocketAddr) -> io::Result<TcpStr
     TcpSocket::from_std_stream(socket.into()).connect(to).await
 }
 
+/// Sends the first packet of a connection, and returns at once.
+pub(crate) fn begin_connect(socket: &Socket, to: SocketAddr) -> io::Result<()> {
+    match socket.connect(&to.into()) {
+        Err(error) if error.raw_os_error() != Some(nix::libc::EINPROGRESS) => Err(error),
+        _ => Ok(()),
+    }
+}
+
 pub(crate) fn connected_udp(socket: Socket, to: SocketAddr) -> io::Result<UdpSocket> {
     socket.connect(&to.into())?;
     UdpSocket::from_std(socket.into())

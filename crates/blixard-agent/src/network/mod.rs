@@ -7,6 +7,7 @@
 //! routes.rs     decides where a packet goes, and which packets of other nodes are accepted
 //! clients.rs    carries packets between the router and connected clients
 //! offers.rs     reports the networks that this host has, and keeps guests on their bridges
+//! proxy.rs      keeps the proxy for domains equal to the state
 //! traffic.rs    reads the bytes that each guest has sent and received
 //! ```
 
@@ -14,6 +15,7 @@ mod clients;
 mod config;
 mod mesh;
 mod offers;
+mod proxy;
 mod router;
 mod routes;
 mod traffic;
@@ -39,6 +41,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use mesh::Mesh;
+pub use proxy::{DomainProxy, ProxyReport};
 use router::RouterProcess;
 pub use router::RouterStatus;
 

@@ -211,8 +211,7 @@ impl RouterProcess {
         is_tested: bool,
     ) -> Result<Vec<(ListenedPort, String)>, StartError> {
         if self.running.is_none() {
-            let is_needed =
-                is_tested || !setup.config.guests.is_empty() || !setup.config.ports.is_empty();
+            let is_needed = is_tested || !setup.config.guests.is_empty() || setup.config.listens();
             let connection = match Connection::open(&self.folder) {
                 Ok(connection) => connection,
                 Err(_) if is_needed => self.start(setup.config.subnet)?,

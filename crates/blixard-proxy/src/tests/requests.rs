@@ -168,6 +168,26 @@ async fn port_80_redirects_only_known_names() {
 }
 
 #[tokio::test]
+async fn the_redirect_never_blocks_a_challenge() {
+    let mut wiki = domain(WIKI, &[]);
+    wiki.certificate = None;
+    wiki.thumbprint = Some("thumb".to_owned());
+    let fixture = Fixture::start(long_limits(), vec![wiki, domain(SHOP, &[])]);
+    let mut client = TcpStream::connect(fixture.http).await.unwrap();
+    for (name, token, status, body) in [
+        (WIKI, "a-Z_9", 200, "a-Z_9.thumb"),
+        (WIKI, "%3Cscript%3E", 308, ""),
+        (WIKI, "", 308, ""),
+        (SHOP, "a", 308, ""),
+    ] {
+        let path = format!("/.well-known/acme-challenge/{token}");
+        let request = format!("GET {path} HTTP/1.1\r\nHost: {name}\r\n\r\n");
+        client.put(&request).await;
+        assert_eq!(client.response().await, (status, body.to_owned()));
+    }
+}
+
+#[tokio::test]
 async fn each_fault_of_a_backend_has_its_status_and_is_counted() {
     let fixture = Fixture::start(long_limits(), vec![domain(WIKI, &[])]);
     let mut client = fixture.http1(WIKI).await;
