@@ -67,6 +67,17 @@ const CRATES: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "blixard-acme",
+        &[
+            "blixard-consensus",
+            "blixard-core",
+            "blixard-outbound",
+            "blixard-proxy",
+            "blixard-router",
+            "blixard-runtime",
+        ],
+    ),
+    (
         "blixard-telemetry",
         &[
             "blixard-api",
@@ -140,6 +151,7 @@ const CRATES: &[(&str, &[&str])] = &[
             "blixard-repository",
             "blixard-router",
             "blixard-telemetry",
+            "blixard-acme",
             "blixard-sharing",
             "blixard-ui",
             "blixard-lab",
