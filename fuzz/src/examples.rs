@@ -1031,6 +1031,20 @@ pub(crate) fn requests() -> Examples {
             ),
         ),
         (
+            "domain_set",
+            with_body(
+                "POST /v1/domains/wiki.example.org",
+                json!({ "certificate": "-----BEGIN CERTIFICATE-----", "key": "", "health_path": "/up" }),
+            ),
+        ),
+        (
+            "acme_put",
+            with_body(
+                "PUT /v1/acme/home.arpa",
+                json!({ "directory": "https://ca.home.arpa/directory", "agrees_to_terms": false }),
+            ),
+        ),
+        (
             "subnet_put",
             with_body("PUT /v1/subnet", json!({ "subnet": "10.77.0.0/16" })),
         ),

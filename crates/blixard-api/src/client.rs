@@ -10,6 +10,7 @@ mod console;
 mod definitions;
 mod devices;
 mod documents;
+mod domains;
 mod guests;
 mod local;
 mod logins;

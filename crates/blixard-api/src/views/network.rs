@@ -21,6 +21,9 @@ pub struct PrivateCardView {
     pub allow: Vec<String>,
     /// Destinations outside that it may reach: `all`, `internet` or `none`.
     pub outbound: String,
+    /// Domains under which hosts serve it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub domains: Vec<String>,
 }
 
 impl PrivateCardView {
@@ -32,6 +35,7 @@ impl PrivateCardView {
             isolate: card.isolate,
             allow: card.allow.iter().map(ToString::to_string).collect(),
             outbound: card.outbound.to_string(),
+            domains: card.domains.iter().map(ToString::to_string).collect(),
         }
     }
 }

@@ -7,6 +7,7 @@
 mod abilities;
 mod backups;
 mod disks;
+mod domains;
 mod equipment;
 mod group;
 mod host;
@@ -24,6 +25,7 @@ pub(crate) use backups::backup_findings;
 pub use blixard_api::{Checkup, Finding, Severity};
 use blixard_core::VmName;
 pub(crate) use disks::Disks;
+pub(crate) use domains::Domains;
 pub(crate) use equipment::{device_findings, pool_findings};
 pub(crate) use group::{Group, KeyConflict, Transfer};
 pub(crate) use host::Host;
@@ -43,6 +45,7 @@ pub(crate) struct Facts {
     pub(crate) equipment: Vec<Finding>,
     pub(crate) protection: Protection,
     pub(crate) router: Router,
+    pub(crate) domains: Domains,
     /// VMs of this node whose guests may still trust a login secret that was replaced.
     pub(crate) earlier_logins: Vec<VmName>,
     pub(crate) net: Net,
@@ -59,6 +62,7 @@ pub(crate) fn evaluate(facts: &Facts) -> Vec<Finding> {
     findings.extend(facts.equipment.iter().cloned());
     findings.extend(facts.protection.findings());
     findings.extend(facts.router.findings());
+    findings.extend(facts.domains.findings());
     findings.extend(facts.earlier_logins.iter().map(|name| {
         Finding::warning(
             "logins",

@@ -13,7 +13,7 @@ use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 
 use super::process::Process;
-use super::{Sources, usage};
+use super::{Sources, domains, usage};
 use crate::api::state::NodeContacts;
 use blixard_consensus::GroupView;
 use blixard_runtime::metrics::{Labels, PREFIX};
@@ -41,6 +41,7 @@ pub(super) fn text(sources: &Sources, readings: Option<&Readings>) -> String {
         );
         if sources.names_vms {
             backups(&mut now, state, view.node);
+            domains::add_certificates(&mut now, state);
         }
         state
             .nodes
@@ -48,6 +49,9 @@ pub(super) fn text(sources: &Sources, readings: Option<&Readings>) -> String {
             .map(|node| (node.endpoint, node.id))
             .collect::<BTreeMap<_, _>>()
     });
+    if sources.names_vms {
+        domains::add_requests(&mut now, sources.proxy.report());
+    }
     traffic(&mut now, sources, &nodes);
     content(&mut now, sources, view.node, &nodes);
     if let Some(readings) = readings {

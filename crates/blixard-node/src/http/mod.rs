@@ -5,6 +5,7 @@
 //! changes anything. The endpoint starts before the node has joined, so that it can report why the node is not ready.
 //! It stops when its task is dropped.
 
+mod domains;
 mod metrics;
 mod process;
 mod usage;
@@ -67,6 +68,7 @@ pub(crate) struct Sources {
     pub(crate) received_by_reason: Counters<1>,
     /// Measures the use of the host and of its VMs.
     pub(crate) history: History,
+    pub(crate) proxy: blixard_agent::network::DomainProxy,
     /// False if no metric may have the name of a VM.
     pub(crate) names_vms: bool,
     /// True if the metrics have the use of each running VM, provided that they may name VMs.

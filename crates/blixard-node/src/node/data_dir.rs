@@ -22,7 +22,7 @@ const MEMBERSHIP_FILE: &str = "node.json";
 /// File that a node creates before any other.
 const LOCK_FILE: &str = "lock";
 /// Subfolders in which a node deletes files that it does not expect.
-const CLEANED_FOLDERS: [&str; 4] = ["documents", "images", "raft.fresh", "router"];
+const CLEANED_FOLDERS: [&str; 5] = ["documents", "images", "proxy", "raft.fresh", "router"];
 
 /// Membership of this node in a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -39,6 +39,14 @@ pub(super) fn router_command(config: &NodeConfig) -> anyhow::Result<Option<Vec<O
     }
 }
 
+/// Returns the command that starts a proxy for domains, or `None` for a node without real guests.
+pub(super) fn proxy_command(config: &NodeConfig) -> anyhow::Result<Option<Vec<OsString>>> {
+    match config.hypervisor {
+        HypervisorKind::Qemu => own_command("proxy").map(Some),
+        HypervisorKind::Fake => Ok(None),
+    }
+}
+
 /// Opens the driver on a folder of VMs.
 pub(super) fn driver(config: &NodeConfig, root: &Path) -> anyhow::Result<Arc<dyn VmDriver>> {
     match config.hypervisor {

@@ -13,7 +13,7 @@ use super::VMS_DIR;
 use super::core_services::CoreServices;
 use super::data_dir::DataDir;
 use super::guests::may_start;
-use super::hypervisor::{driver, router_command};
+use super::hypervisor::{driver, proxy_command, router_command};
 use super::membership::keep_membership;
 use super::paths::watch_paths;
 use super::persistent_connections::keep_connections;
@@ -36,7 +36,7 @@ use crate::doctor::HostProbe;
 use crate::http;
 use blixard_agent::agent::{Agent, AgentServices};
 use blixard_agent::lazy::LazyDisks;
-use blixard_agent::network::{GuestNetwork, NetworkServices};
+use blixard_agent::network::{DomainProxy, GuestNetwork, NetworkServices};
 use blixard_agent::stamps::Stamps;
 use blixard_agent::transfers::Transfers;
 use blixard_agent::trash::Trash;
@@ -56,6 +56,8 @@ const ATTACHMENTS_DIR: &str = "attachments";
 const DOWNLOADS_DIR: &str = "downloads";
 /// Folder with the sockets of the guests' router.
 const ROUTER_DIR: &str = "router";
+/// Folder with the socket of the proxy for domains.
+const PROXY_DIR: &str = "proxy";
 /// Folder for the metrics of the last two days.
 const HISTORY_DIR: &str = "history";
 /// File with the certificate of the dashboard and its key.
@@ -83,6 +85,7 @@ pub(super) struct Services {
     storage: Storage,
     pub(super) availability: Availability,
     network: GuestNetwork,
+    proxy: DomainProxy,
     catalogs: Catalogs,
     history: History,
     pub(super) logs: Logs,
@@ -138,6 +141,11 @@ impl Services {
             folder: data.join(ROUTER_DIR),
             vms: data.join(VMS_DIR),
         })?;
+        let proxy = DomainProxy::new(
+            network.clone(),
+            proxy_command(&config)?,
+            data.join(PROXY_DIR),
+        );
         let trash = Trash::new(
             config.id,
             raft.clone(),
@@ -211,6 +219,7 @@ impl Services {
             downloads: Downloads::open(data.join(DOWNLOADS_DIR), &config)?,
             availability: availability.clone(),
             network: network.clone(),
+            proxy: proxy.clone(),
             contact: signals.contact.subscribe(),
             liveness: signals.liveness.clone(),
             metrics,
@@ -239,6 +248,7 @@ impl Services {
             storage,
             availability,
             network,
+            proxy,
             catalogs,
             history,
             logs,
@@ -348,6 +358,10 @@ impl Services {
             keep_connections(node.config.id, node.core.raft, node.core.transport)
         });
         tasks.keep("network", self, |node| node.network.run());
+        tasks.keep("proxy", self, |node| node.proxy.run());
+        tasks.keep("certificates", self, |node| {
+            blixard_acme::keep_certificates(node.config.id, node.core.raft)
+        });
         tasks.keep("agent", self, |node| {
             may_start(node.signals.begin.subscribe()).then(|()| node.agent.run())
         });
@@ -463,6 +477,7 @@ impl Services {
             received_bytes: images.limits().moved_bytes(Direction::Down).clone(),
             received_by_reason: images.received_by_reason().clone(),
             history: self.history.clone(),
+            proxy: self.proxy.clone(),
             names_vms: self.config.metrics_name_vms,
             has_vm_usage: self.config.metrics_vm_usage,
         }

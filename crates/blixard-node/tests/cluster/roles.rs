@@ -232,6 +232,13 @@ const EXPECTED: &[(&str, &str, ClientRole)] = &[
     ("DELETE", "/v1/lans/{name}", Admin),
     ("POST", "/v1/net/join", Operator),
     ("GET", "/v1/net/tunnel", Operator),
+    ("GET", "/v1/domains", Viewer),
+    ("POST", "/v1/domains/{domain}", Operator),
+    ("POST", "/v1/domains/{domain}/renew", Operator),
+    ("DELETE", "/v1/domains/{domain}", Operator),
+    ("GET", "/v1/acme", Viewer),
+    ("PUT", "/v1/acme/{suffix}", Admin),
+    ("DELETE", "/v1/acme/{suffix}", Admin),
 ];
 
 /// Connects to a node that knows the key.
@@ -295,6 +302,8 @@ pub(crate) fn filled(path: &str) -> String {
         .replace("{snapshot}", "nothing")
         .replace("{target}", "nothing")
         .replace("{volume}", "nothing")
+        .replace("{domain}", "nothing.test")
+        .replace("{suffix}", "nothing")
         .replace("{backup}", &"0".repeat(16))
         .replace("{operation}", &"0".repeat(16))
         .replace("{part}", "disk")

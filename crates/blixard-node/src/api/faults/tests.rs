@@ -242,6 +242,14 @@ fn examples_with_next_step() -> Vec<Example> {
         }),
         example(MigrationFault::NothingToCancel(name())),
         example(MigrationFault::PlanHasChanged { vm: text() }),
+        example(DomainFault::NotGranted("a.org".parse().unwrap())),
+        example(DomainFault::KeyWithoutCertificate),
+        example(DomainFault::BadCertificate {
+            reason: text(),
+            next_step: "renew it",
+        }),
+        example(DomainFault::TermsNotAgreed),
+        example(DomainFault::NoAccount { reason: text() }),
         example(NetworkFault::RouterDoesNotStart { reason: text() }),
         example(NetworkFault::NoRouter {
             node: NodeId(2),

@@ -7,6 +7,7 @@ pub(super) mod cluster;
 pub(super) mod copies;
 pub(super) mod definition;
 pub(super) mod device;
+pub(super) mod domain;
 pub(super) mod failover;
 pub(super) mod history;
 pub(crate) mod image;

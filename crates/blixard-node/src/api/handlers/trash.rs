@@ -439,6 +439,10 @@ fn make_copy(
     match owner {
         DiskOwner::Vm(vm) if state.has_stamps() && entry.reason == TrashReason::Replaced => {
             vm.forget_other_copies();
+            // The copy has old data, so it must not share the requests of the original.
+            for card in &mut vm.definition.network_cards {
+                card.domains.clear();
+            }
             Ok(())
         }
         _ => Err(TrashFault::CannotBeRenamed.into()),

@@ -17,6 +17,7 @@ mod backup;
 mod cluster;
 mod definition;
 mod device;
+mod domain;
 mod failover;
 mod history;
 mod image;
@@ -64,6 +65,7 @@ pub(crate) fn table() -> Vec<Route> {
         volume::routes(),
         migration::routes(),
         network::routes(),
+        domain::routes(),
     ];
     topics.into_iter().flatten().collect()
 }

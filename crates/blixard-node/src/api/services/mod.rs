@@ -7,6 +7,7 @@ mod console_relay;
 mod container_update;
 mod copies;
 pub(super) mod definition_command;
+pub(super) mod domain_views;
 pub(super) mod forward;
 pub(super) mod job;
 pub(super) mod operation_view;

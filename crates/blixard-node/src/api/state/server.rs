@@ -24,7 +24,7 @@ use crate::availability::Availability;
 use crate::catalogs::Catalogs;
 use crate::dashboard::Dashboard;
 use blixard_agent::agent::Agent;
-use blixard_agent::network::GuestNetwork;
+use blixard_agent::network::{DomainProxy, GuestNetwork};
 use blixard_agent::transfers::Transfers;
 use blixard_api::Fault;
 use blixard_blobs::Images;
@@ -66,6 +66,7 @@ pub(crate) struct ApiServices {
     pub(crate) downloads: super::downloads::Downloads,
     pub(crate) availability: Availability,
     pub(crate) network: GuestNetwork,
+    pub(crate) proxy: DomainProxy,
     pub(crate) driver: Arc<dyn VmDriver>,
     /// True if the last periodic check has reached a leader.
     pub(crate) contact: tokio::sync::watch::Receiver<bool>,

@@ -458,12 +458,16 @@ fn original_or_copy(
     if state.vms.contains_key(&subject.id) {
         let policy = definition.backup.take();
         let snapshots = definition.snapshots;
+        let domains = definition.card().domains.clone();
         definition = definition.cloned_as(name.clone());
         // A copy that takes over from the original gets the future writes, so it keeps the schedules of backups and
-        // snapshots.
+        // snapshots, and the visitors of the domains.
         if request.take_over {
             definition.backup = policy;
             definition.snapshots = snapshots;
+            if !domains.is_empty() {
+                definition.card_mut().domains = domains;
+            }
         }
     }
     definition.name = name;

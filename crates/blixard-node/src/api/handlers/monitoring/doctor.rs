@@ -12,6 +12,7 @@ use crate::api::handlers::monitoring::reach;
 use crate::api::handlers::transfer::queue;
 use crate::api::join::last_key_conflict;
 use crate::api::messages::response::Json;
+use crate::api::services::domain_views::domain_views;
 use crate::api::services::view::margin;
 use crate::api::state::{HostChecks, Server};
 use crate::doctor::{
@@ -56,6 +57,7 @@ pub(crate) async fn doctor(State(server): State<Server>) -> Result<Json<Checkup>
         equipment: equipment(&server).await,
         protection: protection(&server),
         router,
+        domains: domains(&server),
         earlier_logins,
         net,
         group,
@@ -125,6 +127,29 @@ fn protection(server: &Server) -> Protection {
         vms,
         failures: server.inner.availability.failures(),
     }
+}
+
+fn domains(server: &Server) -> doctor::Domains {
+    let report = server.inner.proxy.report();
+    server.inner.raft.read(|state| {
+        let mut unhealthy = Vec::new();
+        for (vm, route) in state.domain_routes() {
+            let Some(statistics) = report.statistics.get(route.name.as_str()) else {
+                continue;
+            };
+            let address = state.network.address(vm.id);
+            let mut backends = statistics.backends.iter();
+            if backends.any(|(backend, is_healthy)| Some(*backend.ip()) == address && !is_healthy) {
+                unhealthy.push((route.name, vm.name.clone()));
+            }
+        }
+        doctor::Domains {
+            all: domain_views(state),
+            proxy_failure: report.status.failure.clone(),
+            bad_certificates: report.status.bad_certificates.clone(),
+            unhealthy,
+        }
+    })
 }
 
 async fn router(server: &Server) -> Router {
