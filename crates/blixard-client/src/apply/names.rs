@@ -94,7 +94,7 @@ impl Place {
             (Self::Vm, "placement") => (key, Self::Placement),
             (Self::Vm, "network_cards") => (key, Self::Cards),
             (Self::Placement, "host" | "node") => ("node", Self::Host),
-            (Self::Card, "publish") => (key, Self::Ports),
+            (Self::Card, "publish" | "domains") => (key, Self::Ports),
             _ => (key, Self::Other),
         }
     }
@@ -318,7 +318,9 @@ pub(super) fn in_export(yaml: &str, hosts: &Directory) -> String {
             (["vms"], _) if content == "protect: true" => "locked: true".to_owned(),
             // Quotes keep a name such as `no` a text for other readers of YAML.
             (["vms", "placement"], Some(host)) => format!("host: \"{host}\""),
-            (["vms", "network_cards", "publish"], _) => port_with_host_name(content, hosts),
+            (["vms", "network_cards", "publish" | "domains"], _) => {
+                port_with_host_name(content, hosts)
+            }
             _ => {
                 keys.extend(content.split_once(':').map(|(key, _)| (column, key)));
                 content.to_owned()

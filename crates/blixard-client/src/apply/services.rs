@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use anyhow::bail;
 use blixard_api::{DefinitionView, VolumeView};
 use blixard_core::{
-    Applies, Difference, ErrorCode, Mebibytes, NodeId, Power, ProjectName, Publication,
-    VmDefinition, VmName, VolumeDefinition,
+    Applies, Difference, DomainRoute, ErrorCode, Mebibytes, NodeId, Power, ProjectName,
+    Publication, VmDefinition, VmName, VolumeDefinition,
 };
 use serde_saphyr::{Location, Spanned};
 
@@ -140,13 +140,20 @@ async fn set_hosts(
     service: &Service,
     vm: &mut VmDefinition,
 ) -> anyhow::Result<()> {
-    if service.host.is_none() && service.publish_on.is_none() {
+    if service.host.is_none() && service.publish_on.is_none() && service.domains.is_empty() {
         return Ok(());
     }
     let hosts = cluster.hosts().await?;
     if let Some(host) = &service.host {
         let node = host.parse::<NodeId>().or_else(|_| hosts.find(host));
         vm.placement.node = Some(node.map_err(Failure::input)?);
+    }
+
+    for text in &service.domains {
+        let text =
+            publication_with_number(text, |name| hosts.find(name)).map_err(Failure::input)?;
+        let route = text.parse::<DomainRoute>().map_err(Failure::input)?;
+        vm.card_mut().domains.push(route);
     }
 
     let Some(listeners) = &service.publish_on else {

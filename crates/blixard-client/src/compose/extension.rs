@@ -2,13 +2,14 @@
 
 use std::collections::BTreeMap;
 
-use blixard_core::{BackupPolicy, Mebibytes};
+use blixard_core::{BackupPolicy, DomainRoute, Mebibytes, NodeId};
 
 use super::findings::Translated;
 use super::model::Model;
 use super::reader::Reader;
 use super::service::Service;
 use super::tree::Node;
+use crate::hosts::publication_with_number;
 
 pub(super) const KEY: &str = "x-blixard";
 pub(super) const SIZE: &str = "a size with a unit, such as 512M or 20G";
@@ -72,6 +73,17 @@ fn translate_key(service: &mut Service, key: &str, node: &Node) -> Translated {
         "labels" => vm.labels.extend(pairs(node)?),
 
         "publish_on" => service.publish_on = Some(node.text()?.to_owned()),
+        "domains" => {
+            for item in node.items()? {
+                // Only the cluster knows the names of hosts, so this checks the rest.
+                let text = item.text()?;
+                let numbered = publication_with_number(text, |_| Ok::<_, String>(NodeId(1)));
+                if let Err(reason) = numbered.and_then(|text| text.parse::<DomainRoute>()) {
+                    return Err(item.finding(reason));
+                }
+                service.domains.push(text.to_owned());
+            }
+        }
         "isolate" => vm.card_mut().isolate = node.boolean()?,
         "outbound" => vm.card_mut().outbound = node.parse("all, internet or none")?,
         "allow" => {

@@ -26,6 +26,8 @@ pub(crate) struct Service {
     pub(crate) host: Option<String>,
     /// Hosts that listen for the published ports, as after the `@` of `--publish`.
     pub(crate) publish_on: Option<String>,
+    /// Domains as for `--domain`, whose hosts may be names.
+    pub(crate) domains: Vec<String>,
     /// Least size of each of its volumes that has no size of its own.
     pub(crate) volume_size: Option<Mebibytes>,
     /// Further names by which other containers reach the service under Docker.
@@ -47,6 +49,7 @@ impl Service {
             dependencies: Vec::new(),
             host: None,
             publish_on: None,
+            domains: Vec::new(),
             volume_size: None,
             aliases: BTreeSet::new(),
             executables: BTreeSet::new(),

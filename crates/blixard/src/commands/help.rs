@@ -20,7 +20,10 @@ pub(super) const COMMAND_GROUPS: &[(&str, Groups)] = &[
                 "Watch and diagnose",
                 "doctor events logs operation notify peer transfer",
             ),
-            ("Set up", "node cluster net device context config relay"),
+            (
+                "Set up",
+                "node cluster net domain acme device context config relay",
+            ),
             ("Teams", "login client project sso"),
             (
                 "Automate",
@@ -80,7 +83,7 @@ pub(super) const FLAG_GROUPS: Groups = &[
     ),
     (
         "Network",
-        "publish* unpublish* net* ip gateway mac isolate allow disallow outbound",
+        "publish* unpublish* domain remove-domain net* ip gateway mac isolate allow disallow outbound",
     ),
     (
         "When its host is lost",

@@ -5,6 +5,7 @@
 //! output, and everything else to standard error.
 
 mod access;
+mod acme;
 mod api;
 pub(crate) mod apply;
 mod backup;
@@ -17,6 +18,7 @@ mod disk_export;
 mod dns;
 mod doctor;
 mod document;
+mod domain;
 mod drain;
 pub(crate) mod event;
 mod fetch;
@@ -176,6 +178,12 @@ enum Verb {
     /// Manage the guests' networks, and check the network between hosts.
     #[command(subcommand)]
     Net(network::Verb),
+    /// Manage the names under which hosts serve VMs with HTTPS. `blixard vm set --domain` adds one.
+    #[command(subcommand)]
+    Domain(domain::Verb),
+    /// Choose the CAs that issue the certificates of domains.
+    #[command(subcommand)]
+    Acme(acme::Verb),
     /// Find problems of a host, with advice for each. The checks cover the host itself, its network, peers, consensus
     /// and transfers.
     #[command(after_help = "Examples:
@@ -311,7 +319,7 @@ impl Verb {
             Self::Client(verb) => matches!(verb, access::Verb::Id { .. }),
             Self::Host(verb) => matches!(verb, host::Verb::Init(_)),
             Self::Node(_) | Self::Config(_) | Self::Fetch(_) | Self::Provider(_) => true,
-            Self::Pool(_) | Self::Device(_) => false,
+            Self::Pool(_) | Self::Device(_) | Self::Domain(_) | Self::Acme(_) => false,
             Self::Policy(_) | Self::Project(_) | Self::Sso(_) | Self::Login(_) => false,
             Self::Completions(_) | Self::Man(_) | Self::Version(_) | Self::Names { .. } => true,
             Self::Run(_)
@@ -346,7 +354,7 @@ pub(crate) fn command() -> clap::Command {
     help::arrange(Cli::command())
 }
 
-/// Runs a guard or a router, if the command line names one. Only nodes start these processes, and a guest waits for
+/// Runs a guard, a router or a proxy, if the command line names one. Only nodes start these processes, and a guest waits for
 /// them. So this function bypasses clap, which would first build the definitions of all commands.
 pub(crate) fn run_for_node() -> Option<anyhow::Result<ExitCode>> {
     let mut arguments = std::env::args_os().skip(1);
@@ -354,6 +362,7 @@ pub(crate) fn run_for_node() -> Option<anyhow::Result<ExitCode>> {
         // The hypervisor dies with the thread that started it. So the guard runs on this thread, and starts no other.
         "guard" => Some(local::guard(arguments.collect())),
         "router" => Some(local::router(&Vec::from_iter(arguments))),
+        "proxy" => Some(local::proxy(&Vec::from_iter(arguments))),
         _ => None,
     }
 }
@@ -452,6 +461,8 @@ pub(crate) fn run(cli: Cli) -> anyhow::Result<Next> {
         Verb::Policy(verb) => ask(&full_name, policy::run(node, verb)),
         Verb::Pool(verb) => ask(&full_name, pool::run(node, verb)),
         Verb::Device(verb) => ask(&full_name, device::run(node, verb)),
+        Verb::Domain(verb) => ask(&full_name, domain::run(node, verb)),
+        Verb::Acme(verb) => ask(&full_name, acme::run(node, verb)),
         Verb::Project(verb) => ask(&full_name, project::run(node, verb)),
         Verb::Sso(verb) => ask(&full_name, team::run(node, verb)),
         Verb::Login(login) => ask(&full_name, team::log_in(node, login)),

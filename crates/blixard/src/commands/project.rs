@@ -1,10 +1,13 @@
 //! `blixard project`: groups of VMs with their own keys and limits.
 
 use blixard_api::{Client, ProjectView, PutProject};
-use blixard_core::{LanName, Mebibytes, Outbound, PortRange, Project, ProjectName, TargetName};
+use blixard_core::{
+    DomainGrant, LanName, Mebibytes, Outbound, PortRange, Project, ProjectName, TargetName,
+};
 use clap::{Args, Subcommand, ValueEnum};
 
 use crate::support::connect::NodeAddress;
+use crate::support::hosts;
 use crate::support::listing;
 use crate::support::output::{self, Output, Table};
 
@@ -85,6 +88,10 @@ pub(super) struct Definition {
     /// repeated.
     #[arg(long, value_name = "POOL")]
     pool: Vec<blixard_core::PoolName>,
+    /// Let the project's VMs have this domain and all names below it, on these hosts: NAME@HOST, NAME@KEY=VALUE or
+    /// NAME@all. May be repeated.
+    #[arg(long, value_name = "DOMAIN", value_parser = hosts::parse_with_host::<DomainGrant>)]
+    domain: Vec<DomainGrant>,
     /// Let the project's VMs publish on these host ports, as in 8000-8099. May be repeated.
     #[arg(long, value_name = "PORT[-PORT]", value_delimiter = ',')]
     ports: Vec<PortRange>,
@@ -108,6 +115,7 @@ pub(super) enum Property {
     Targets,
     Devices,
     Pools,
+    Domains,
     Ports,
 }
 
@@ -122,6 +130,7 @@ impl Property {
             Self::Targets => project.targets.clear(),
             Self::Devices => project.devices.clear(),
             Self::Pools => project.pools.clear(),
+            Self::Domains => project.domains.clear(),
             Self::Ports => project.ports.clear(),
         }
     }
@@ -143,6 +152,11 @@ impl Definition {
         project.targets.extend(self.target);
         project.devices.extend(self.device);
         project.pools.extend(self.pool);
+        for grant in self.domain {
+            if !project.domains.contains(&grant) {
+                project.domains.push(grant);
+            }
+        }
         project.ports.extend(self.ports);
         project.outbound = self.outbound.unwrap_or(project.outbound);
 
@@ -254,6 +268,9 @@ fn details(view: &ProjectView) -> String {
         table.row([&"targets", &output::list(&project.targets)]);
         table.row([&"devices", &output::list(&project.devices)]);
         table.row([&"pools", &output::list(&project.pools)]);
+        let domains = project.domains.iter();
+        let domains = domains.map(|grant| hosts::in_publication(&grant.to_string()));
+        table.row([&"domains", &output::list(domains)]);
         table.row([&"ports", &output::list(&project.ports)]);
         table.row([&"outbound", &project.outbound]);
     }

@@ -4,12 +4,13 @@
 //! with a name is parsed a second time. Without it, all output has numbers.
 
 use std::borrow::Borrow;
+use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use blixard_api::{Client, ClientError, NodeNameView, NodeView};
 use blixard_client::internal::{is_number, publication_with_number};
-use blixard_core::{NodeId, Publication, Text};
+use blixard_core::{NodeId, Text};
 use parking_lot::RwLock;
 
 use super::{output, values};
@@ -79,9 +80,9 @@ pub(crate) fn parse(text: &str) -> Result<NodeId, ParseError> {
     Ok(number_of(text)?)
 }
 
-/// Parses a published port, which may name a host after its `@`.
-pub(crate) fn parse_publication(text: &str) -> Result<Publication, ParseError> {
-    Ok(publication_with_number(text, number_of)?.parse::<Publication>()?)
+/// Parses a published port or a domain, which may name a host after its `@`.
+pub(crate) fn parse_with_host<T: FromStr<Err = String>>(text: &str) -> Result<T, ParseError> {
+    Ok(publication_with_number(text, number_of)?.parse::<T>()?)
 }
 
 /// Returns the directory, unless output has to show numbers.

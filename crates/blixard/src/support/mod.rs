@@ -1,5 +1,6 @@
 //! Parts that several commands use: connections, parsers of values, output and progress. None of them knows a command.
 
+pub(crate) mod certificates;
 pub(crate) mod confirmation;
 pub(crate) mod connect;
 pub(crate) mod contexts;

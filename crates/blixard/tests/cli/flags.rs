@@ -52,7 +52,8 @@ fn every_command_shows_examples() {
         );
     }
     seen.sort();
-    let expected = "api openapi|api proxy|apply|backup attach|backup attachments|backup create|backup delete|\
+    let expected = "acme delete|acme list|acme set|acme show|\
+                    api openapi|api proxy|apply|backup attach|backup attachments|backup create|backup delete|\
                     backup detach|backup extract|backup list|\
                     backup restore|backup show|backup target add|backup target delete|backup target export-key|\
                     backup target list|backup target set|backup target show|backup verify|catalog follow|catalog list|\
@@ -64,7 +65,8 @@ fn every_command_shows_examples() {
                     cluster voters|cluster what-if|completions|config show|context add|context delete|\
                     context list|context show|context use|device add|device list|device remove|device show|\
                     doc create|doc delete|doc export|doc get|doc join|\
-                    doc leave|doc list|doc set|doc share|doc show|doc watch|doctor|events|export|fetch|\
+                    doc leave|doc list|doc set|doc share|doc show|doc watch|doctor|\
+                    domain delete|domain list|domain renew|domain set|domain show|events|export|fetch|\
                     host add|host cordon|host drain|host init|host label|host list|host remove|host show|\
                     host uncordon|\
                     image cache|image delete|image explain|image export|image fetch|image gc|image import|\

@@ -24,6 +24,10 @@ pub(super) fn router(arguments: &[OsString]) -> anyhow::Result<ExitCode> {
     Ok(blixard_router::run(arguments))
 }
 
+pub(super) fn proxy(arguments: &[OsString]) -> anyhow::Result<ExitCode> {
+    Ok(blixard_proxy::run(arguments))
+}
+
 /// Returns the OpenAPI document, which follows from the routes of a node.
 pub(super) fn openapi() -> anyhow::Result<serde_json::Value> {
     Ok(blixard_node::api::openapi())

@@ -86,6 +86,10 @@ pub(super) fn router(_: &[OsString]) -> anyhow::Result<ExitCode> {
     refuse("router", HOST_ADVICE)
 }
 
+pub(super) fn proxy(_: &[OsString]) -> anyhow::Result<ExitCode> {
+    refuse("proxy", HOST_ADVICE)
+}
+
 pub(super) fn openapi() -> anyhow::Result<serde_json::Value> {
     refuse("server of the API", HOST_ADVICE)
 }

@@ -81,7 +81,7 @@ pub(super) struct Settings {
     disk: Option<u64>,
     /// Publish a port of the guest on its host: [ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp]. With @HOST, @KEY=VALUE
     /// or @all at the end, those hosts listen instead. May be repeated.
-    #[arg(short, long = "publish", value_name = "PORTS", value_parser = hosts::parse_publication)]
+    #[arg(short, long = "publish", value_name = "PORTS", value_parser = hosts::parse_with_host::<Publication>)]
     publish: Vec<Publication>,
     /// Set when to restart a guest that shuts down or crashes: always, never, on-failure or on-failure:LIMIT. Default:
     /// on-failure, and never for a container that `blixard run` follows.
@@ -165,6 +165,12 @@ async fn created(
         Ok(defined) => {
             if let Some(defined) = &defined {
                 print_warnings(request, &defined.warnings);
+            }
+            for route in &request.definition.card().domains {
+                output::note(&format!(
+                    "note: `blixard domain show {}` has its DNS records and its certificate",
+                    route.name
+                ));
             }
             return defined
                 .and_then(|defined| defined.vm)

@@ -6,8 +6,8 @@ use anyhow::Context;
 use blixard_api::first_boot::{self, FirstBootError};
 use blixard_api::{Client, PutDefinition};
 use blixard_core::{
-    Allow, Firmware, FirstBoot, NodeId, Outbound, PolicySetting, Rpo, Strategy, VmChange,
-    VmDefinition,
+    Allow, DomainRoute, Firmware, FirstBoot, NodeId, Outbound, PolicySetting, Rpo, Strategy,
+    VmChange, VmDefinition,
 };
 use clap::builder::BoolishValueParser;
 use clap::{Args, ValueEnum};
@@ -150,6 +150,10 @@ pub(super) struct Properties {
     start_delay: Option<Rpo>,
     #[command(flatten)]
     cards: Cards,
+    /// Serve the guest with HTTPS: NAME[:PORT][/h2c|/tls], then the public hosts as @HOST, @KEY=VALUE or @all. The
+    /// guest's port is 80 by default. May be repeated.
+    #[arg(long = "domain", value_name = "DOMAIN", value_parser = hosts::parse_with_host::<DomainRoute>)]
+    pub(super) domains: Vec<DomainRoute>,
     /// Refuse connections from other VMs, except those of --allow, until --isolate=off.
     #[arg(long, value_name = "on|off", num_args = 0..=1, require_equals = true, default_missing_value = "on")]
     #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
@@ -304,6 +308,10 @@ impl Edits<'_> {
         card.isolate = flags.isolate.unwrap_or(card.isolate);
         if flags.isolate == Some(false) {
             card.allow.clear();
+        }
+        for route in &flags.domains {
+            card.domains.retain(|own| own.name != route.name);
+            card.domains.push(route.clone());
         }
         for rule in &flags.allow {
             if !card.allow.contains(rule) {

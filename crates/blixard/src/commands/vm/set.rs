@@ -24,7 +24,7 @@ use crate::support::confirmation::Confirmation;
 use crate::support::output::{self, Output};
 use crate::support::retry::cluster_client;
 use crate::support::values;
-use crate::support::{hosts, protections};
+use crate::support::{certificates, hosts, protections};
 
 /// Most attempts to change a definition that other clients change at the same time.
 const ATTEMPTS_MAX: usize = 10;
@@ -100,11 +100,14 @@ pub(in crate::commands) struct Set {
     disk: Option<u64>,
     /// Publish one more port: [ADDRESS:]HOST_PORT:GUEST_PORT[/tcp|/udp]. With @HOST, @KEY=VALUE or @all after it, these
     /// hosts listen instead of the VM's host. May be repeated.
-    #[arg(short, long, value_name = "PORTS", value_parser = hosts::parse_publication)]
+    #[arg(short, long, value_name = "PORTS", value_parser = hosts::parse_with_host::<Publication>)]
     publish: Vec<Publication>,
     /// Stop publishing this port of the host. May be repeated.
     #[arg(long, value_name = "HOST_PORT")]
     unpublish: Vec<u16>,
+    /// Stop serving the guest under this domain. May be repeated.
+    #[arg(long = "remove-domain", value_name = "DOMAIN")]
+    removed_domains: Vec<blixard_core::DomainName>,
     /// Remove this rule of --allow. May be repeated.
     #[arg(long = "disallow", value_name = "RULE")]
     removed_rules: Vec<Allow>,
@@ -198,10 +201,11 @@ impl Set {
             || !self.command.is_empty()
             || !self.removed_variables.is_empty()
             || !self.removed_rules.is_empty()
+            || !self.removed_domains.is_empty()
             || has_remote_ports
     }
 
-    /// Publishes the ports on other nodes, and removes rules.
+    /// Publishes the ports on other nodes, and removes rules and domains.
     fn edit_card(&self, definition: &mut VmDefinition) -> anyhow::Result<()> {
         definition.publish(&Vec::from_iter(
             self.publish
@@ -217,6 +221,15 @@ impl Set {
                 .into());
         }
         rules.retain(|rule| !self.removed_rules.contains(rule));
+
+        let domains = &mut definition.card_mut().domains;
+        for name in &self.removed_domains {
+            if domains.iter().all(|route| route.name != *name) {
+                let failure = Failure::usage(format!("VM {} has no domain {name}", self.name));
+                return Err(failure.next_step("see `blixard domain list`").into());
+            }
+        }
+        domains.retain(|route| !self.removed_domains.contains(&route.name));
         Ok(())
     }
 
@@ -453,7 +466,8 @@ impl Set {
             },
             text,
             |changed| super::name_of(&changed.vm),
-        )
+        )?;
+        certificates::introduce(client, &self.properties.domains).await
     }
 }
 

@@ -395,6 +395,8 @@ fn optional_rows(table: &mut Table, view: &VmView) {
             [] => "from all VMs".to_owned(),
             rules => format!("except {}", rules.join(", ")),
         });
+    let domains = card.iter().flat_map(|card| &card.domains);
+    let domains = domains.map(|route| hosts::in_publication(route));
     let lans = options.lans.iter().map(|lan| {
         format!(
             "{} ({}, {})",
@@ -411,6 +413,7 @@ fn optional_rows(table: &mut Table, view: &VmView) {
         ),
         ("MAC address", options.mac.clone().unwrap_or_default()),
         ("LAN", Vec::from_iter(lans).join(", ")),
+        ("domains", Vec::from_iter(domains).join(", ")),
         ("isolated", allowed.unwrap_or_default()),
         (
             "outbound",
