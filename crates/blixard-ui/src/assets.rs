@@ -83,6 +83,7 @@ pub(crate) const FILES: &[(&str, &str)] = embed![
     "vm/actions.js",
     "vm/attachments.js",
     "vm/details.js",
+    "vm/domains.js",
     "vm/disks.js",
     "vm/form.js",
     "vm/form/create.js",
@@ -192,6 +193,11 @@ mod tests {
             "it is rare, and `doctor` names the command when a host needs it",
         ),
         ("POST /v1/vm-imports", VM_IMPORT),
+        ("PUT /v1/acme/{suffix}", CERTIFICATES),
+        ("DELETE /v1/acme/{suffix}", CERTIFICATES),
+        ("POST /v1/domains/{domain}", CERTIFICATES),
+        ("POST /v1/domains/{domain}/renew", CERTIFICATES),
+        ("DELETE /v1/domains/{domain}", CERTIFICATES),
         ("POST /v1/vm-imports/{operation}/vm", VM_IMPORT),
         ("DELETE /v1/vms/{name}/jobs", OPERATION),
         ("DELETE /v1/vms/{name}/move", OPERATION),
@@ -227,6 +233,8 @@ mod tests {
     const OPERATION: &str = "the routes of operations do the same";
     const VM_IMPORT: &str =
         "the command line reads the description of the VM, and converts its disks";
+    const CERTIFICATES: &str =
+        "it is rare once a CA is set, and the page of a VM names the command";
     const FINAL: &str = "the dashboard deletes for good only from the trash";
     const SHARING: &str = "the dashboard manages one cluster, and this shares with others";
     /// Most bytes that a browser loads for the first page.

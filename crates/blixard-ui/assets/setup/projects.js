@@ -22,6 +22,7 @@ const LISTS = /** @type {const} */ ([
   ["devices", "--device"],
   ["pools", "--pool"],
   ["ports", "--ports"],
+  ["domains", "--domain"],
 ]);
 /** @type {Record<string, string>} */
 const OUTBOUND = { none: "nothing outside", internet: "the internet", all: "the internet and the hosts' networks" };
@@ -71,6 +72,10 @@ async function openProjectForm(before) {
       ),
       before?.name !== DEFAULT_PROJECT && [
         field("May publish at ports", "ports", { value: before?.ports?.join(" "), placeholder: "none, or 8000-8099" }),
+        field("May have domains", "domains", {
+          value: before?.domains?.join(" "),
+          placeholder: "none, or shop.example.org@all",
+        }),
         choice("Guests may reach", "outbound", Object.entries(OUTBOUND), before?.outbound ?? "internet"),
         switches("lans", "May use LAN", lans),
         switches("targets", "May use target", targets),
@@ -98,6 +103,7 @@ async function openProjectForm(before) {
         devices: checked("devices"),
         pools: checked("pools"),
         ports: values.ports?.split(/[\s,]+/).filter(Boolean),
+        domains: values.domains?.split(/[\s,]+/).filter(Boolean),
         outbound: values.outbound ?? before?.outbound,
       };
       const put = (/** @type {boolean} */ dry_run) =>

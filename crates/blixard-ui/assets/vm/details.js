@@ -23,6 +23,7 @@ import {
   tags,
   toolCard,
 } from "../widgets.js";
+import { followDomains } from "./domains.js";
 import { openEditForm, openUpdateForm } from "./form.js";
 import { followLastWrites, lastWritesOffer } from "./last-writes.js";
 import { portLinks } from "./ports.js";
@@ -32,8 +33,8 @@ import { isOff, lastReport, recovery, vmAddresses, vmState } from "./state.js";
 export const editButton = (name, section, title = "Change") =>
   button(title, () => openEditForm(name, section), { subject: section.toLowerCase(), project: projectOf(name) });
 
-/** @param {Vm} vm */
-function status(vm) {
+/** @type {(vm: Vm, domains: Content) => Content} */
+function status(vm, domains) {
   const [transfer, cloudInit] = [vm.live?.transfer, vm.guest?.cloud_init];
   return facts({
     State: badge(vmState(vm)),
@@ -49,6 +50,7 @@ function status(vm) {
       Boolean(vm.options?.jobs?.length) && h("a", { href: "#/operations" }, clause(vm.options?.jobs?.join(", ") ?? "")),
     Addresses: joined(vmAddresses(vm)),
     "Published ports": (vm.options?.network?.publish ?? vm.publish).length > 0 && portLinks(vm),
+    Domains: domains,
     "cloud-init": cloudInit && [
       cloudInit.is_finished ? "finished" : "running",
       cloudInit.error && hint(cloudInit.error),
@@ -160,6 +162,7 @@ export function detailsTab(signal, name) {
   );
   const container = resource(() => loadContainer(name), signal, { on: /^state$/ });
   const usage = usageOfVms(signal);
+  const domainsOf = followDomains(signal);
   const lastWrites = followLastWrites(signal, () => [name]);
   const verdicts = (/** @type {Api["ExplainView"]} */ { verdicts }) =>
     h("ul.events", ...verdicts.map(({ node, text }) => h("li", nodeLink(node), h("span", told(text)))));
@@ -167,7 +170,7 @@ export function detailsTab(signal, name) {
     lastWrites.value?.get(name)?.map((snapshot) => h("section.banner.good", lastWritesOffer(vm, snapshot))),
     h(
       "div.columns",
-      card("Status", status(vm)),
+      card("Status", status(vm, domainsOf(vm))),
       h(
         "div.stack",
         container.value && containerCard(vm, container.value),

@@ -62,6 +62,65 @@ export const SECTIONS = {
     { path: "container.workdir", label: "Working directory", flag: "workdir", hint: "that of the image" },
     { path: "container.user", label: "User, as UID or UID:GID", flag: "user", hint: "that of the image" },
     { path: "container.mounts", label: "Mounted volumes", flag: "mounts", kind: "pairs", rows: "mounts", set: "none" },
+    {
+      path: "container.shares",
+      label: "Shares, as /PATH=SERVER:/EXPORT,OPTIONS in each line",
+      flag: "share",
+      kind: "variables",
+    },
+    { path: "container.tmpfs", label: "Folders in memory, one in each line", flag: "tmpfs", kind: "lines" },
+    {
+      path: "container.read_only",
+      label: "Read-only folders, one in each line",
+      flag: "read-only",
+      kind: "lines",
+      set: "none",
+    },
+    { path: "container.sysctls", label: "Sysctls", flag: "sysctl", kind: "pairs", hint: "net.ipv4.ip_forward=1" },
+    { path: "container.hosts", label: "Further host names", flag: "add-host", kind: "pairs", hint: "nas=192.168.1.5" },
+    { path: "container.hostname", label: "Host name of the workload", flag: "hostname", hint: "that of the VM" },
+    { path: "container.privileged", label: "Give the workload all capabilities", flag: "privileged", kind: "switch" },
+    { path: "container.init", label: "Run an init as process 1", flag: "init", kind: "switch" },
+    { path: "container.stop_signal", label: "Stop signal", flag: "stop-signal", hint: "that of the image" },
+    { path: "container.stop_timeout", label: "Time for a stop", flag: "stop-timeout", hint: "10s" },
+    {
+      path: "container.health_check.command",
+      label: "Health check, one argument in each line",
+      flag: "health-cmd",
+      kind: "texts",
+      set: "none",
+    },
+    {
+      path: "container.health_check.interval",
+      label: "Time between checks",
+      flag: "health-interval",
+      hint: "that of the image",
+    },
+    {
+      path: "container.health_check.timeout",
+      label: "Time for a check",
+      flag: "health-timeout",
+      hint: "that of the image",
+    },
+    {
+      path: "container.health_check.retries",
+      label: "Failed checks until it is unhealthy",
+      flag: "health-retries",
+      kind: "number",
+    },
+    {
+      path: "container.health_check.start_period",
+      label: "Time for the start",
+      flag: "health-start-period",
+      hint: "that of the image",
+    },
+    {
+      path: "container.health_check.start_interval",
+      label: "Time between checks at the start",
+      flag: "health-start-interval",
+      hint: "that of the image",
+      set: "none",
+    },
   ],
   General: [
     { path: "description", label: "Description", flag: "description" },
@@ -101,6 +160,13 @@ export const SECTIONS = {
       set: "replaces",
     },
     {
+      path: "first_boot.inline_files",
+      label: "Further files, as PATH=TEXT in each line",
+      flag: "inline-files",
+      kind: "variables",
+      set: "none",
+    },
+    {
       path: "first_boot.enabled",
       label: "Configure it with cloud-init",
       flag: "cloud-init",
@@ -126,6 +192,13 @@ export const SECTIONS = {
       set: "none",
     },
     { path: "network_cards.publish", label: "Published ports", flag: "publish", kind: "words", rows: "ports" },
+    {
+      path: "network_cards.domains",
+      label: "Domains",
+      flag: "domain",
+      kind: "words",
+      hint: "wiki.example.org:80@site=cloud",
+    },
     {
       path: "network_cards.outbound",
       label: "May reach outside",
@@ -317,12 +390,13 @@ const isLan = (/** @type {Api["CardDefinition"]} */ { network }) => !["private",
  * @type {(definition: Definition, property: Property) => [Record<string, any>, string]}
  */
 function placeOf(definition, { path, isInLan }) {
-  const [first, second] = path.split(".");
+  const [first, second, third] = path.split(".");
   const cards = (definition.network_cards ??= [{}]);
   if (first === "network_cards") return [cards.find((card) => isLan(card) === Boolean(isInLan)) ?? {}, second];
   if (first === "disks") return [((definition.disks ??= [])[0] ??= { size: "" }), second];
   /** @type {Record<string, any>} */
   const all = definition;
+  if (third) return [((all[first] ??= {})[second] ??= {}), third];
   return second ? [(all[first] ??= {}), second] : [all, first];
 }
 
@@ -351,6 +425,16 @@ function fromLines(lines) {
     .map(text);
 }
 
+/** Returns a share in the form of `--share`. @type {(folder: string, share: Api["NetworkShare"]) => string} */
+const shareLine = (folder, { source, options }) => `${folder}=${source}${options ? `,${options}` : ""}`;
+
+/** @type {(line: string) => [string, Api["NetworkShare"]]} */
+function parseShare(line) {
+  const [folder, rest = ""] = line.trim().split(/=(.*)/s, 2);
+  const [source, options] = rest.split(/,(.*)/s, 2);
+  return [folder, { source, options }];
+}
+
 /** Returns the text of each property's field. @param {Definition} original */
 export function valuesOf(original) {
   const definition = structuredClone(original);
@@ -366,6 +450,10 @@ export function valuesOf(original) {
     if (property.flag === "cd") return definition.hardware?.cds?.map((drive) => drive.image ?? "none").join(" ");
     if (property.kind === "switch") return (value ?? property.isOn) ? "on" : "";
     if (property.kind === "texts") return value && (toLines(value) || NO_TEXTS);
+    if (property.flag === "share")
+      return toLines(
+        Object.entries(definition.container?.shares ?? {}).map(([folder, share]) => shareLine(folder, share)),
+      );
     const pairs = () => Object.entries(value ?? {}).map((pair) => pair.join("="));
     if (property.kind === "variables") return toLines(pairs());
     if (property.kind === "pairs")
@@ -417,6 +505,7 @@ export function withValues(original, properties, values) {
     else if (property.flag === "cd") owner[key] = items.map((image) => (image === "none" ? {} : { image }));
     else if (property.kind === "switch") owner[key] = Boolean(text);
     else if (!text.trim()) delete owner[key];
+    else if (property.flag === "share") owner[key] = Object.fromEntries(items.map(parseShare));
     else if (property.kind === "pairs" || property.kind === "variables")
       owner[key] = Object.fromEntries(items.map((pair) => pair.split(/=(.*)/s, 2).concat("")));
     else if (["words", "lines", "texts"].includes(property.kind ?? "")) owner[key] = items;
@@ -425,6 +514,7 @@ export function withValues(original, properties, values) {
     else owner[key] = property.kind === "area" ? text : text.trim();
   }
   if (properties.some(({ flag }) => flag === "mounts")) attachMounted(definition);
+  if (!Object.keys(definition.container?.health_check ?? {}).length) delete definition.container?.health_check;
   if (!Object.keys(definition.container ?? {}).length) delete definition.container;
   if (!definition.backup?.target) delete definition.backup;
   if (!definition.disks?.[0]?.size) delete definition.disks;
