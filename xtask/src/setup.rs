@@ -122,6 +122,8 @@ pub enum Tool {
     Fdtput,
     /// `bindfs`: shows a folder through FUSE, as a pool that a test can stop.
     Bindfs,
+    /// `pebble`: a CA for tests, from the makers of Let's Encrypt.
+    Pebble,
     /// `docker-registry`: serves the images of containers.
     Registry,
     /// `umoci`: builds and unpacks them.
@@ -345,6 +347,7 @@ impl Tool {
             Self::Xorriso => "xorriso",
             Self::Fdtput => "fdtput",
             Self::Bindfs => "bindfs",
+            Self::Pebble => "pebble",
             Self::Registry => "docker-registry",
             Self::Umoci => "umoci",
             Self::Skopeo => "skopeo",
@@ -398,6 +401,7 @@ impl Tool {
             (Self::Fio, _) => "fio",
             (Self::Strace, _) => "strace",
             (Self::Bindfs, _) => "bindfs",
+            (Self::Pebble, _) => "pebble",
             (Self::Registry, _) => "docker-registry",
             (Self::Umoci, _) => "umoci",
             (Self::Skopeo, _) => "skopeo",

@@ -140,6 +140,11 @@ pub(super) const CHECKS: &[Step] = &[
         advice: "the output shows the check that fails, and the logs of servers, nodes and guests",
     },
     Step {
+        name: "domains",
+        run: |_| scenarios::domains(),
+        advice: "the output shows the check that fails, and the logs of the CA and the nodes",
+    },
+    Step {
         name: "routers",
         run: |inputs| series(inputs, "binary(e2e) and test(/^guest_network::/)"),
         advice: SERIES_ADVICE,

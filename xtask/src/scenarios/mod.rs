@@ -63,6 +63,19 @@ pub fn networks() -> Result<()> {
     run_with_debian("networks", include_str!("networks.sh"), &[])
 }
 
+/// Serves tiny guests behind a NAT under their domains, with certificates from Pebble.
+pub(crate) fn domains() -> Result<()> {
+    let tools = [
+        setup::Tool::Pebble,
+        setup::Tool::Curl,
+        setup::Tool::Chromium,
+    ];
+    prepare(&[setup::SCENARIOS, &tools].concat())?;
+    let front = workspace_root().join("xtask/src/scenarios/acme_front.py");
+    let paths = [&tiny_guest()?[..], &[("FRONT", front)]].concat();
+    run("domains", include_str!("domains.sh"), &paths)
+}
+
 /// Tests imported VMs, CDs, Secure Boot and the TPM with Debian guests.
 pub fn hardware() -> Result<()> {
     prepare(setup::HARDWARE)?;
