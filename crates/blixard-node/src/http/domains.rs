@@ -59,6 +59,10 @@ struct Latencies(Arc<ProxyReport>);
 
 impl Collector for Latencies {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        // Like the library's families, this one is left out while it has no samples.
+        if self.0.statistics.is_empty() {
+            return Ok(());
+        }
         let mut family = encoder.encode_descriptor(
             "domain_response",
             "Time from a request until the headers of its response.",
@@ -85,5 +89,63 @@ fn bound(us: u64) -> f64 {
         f64::MAX
     } else {
         us as f64 / 1e6
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+
+    use blixard_proxy::DomainStatistics;
+
+    use super::*;
+
+    fn exported(report: ProxyReport) -> String {
+        let mut registry = Registry::with_prefix("blixard");
+        add_requests(&mut registry, Arc::new(report));
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &registry).unwrap();
+        text
+    }
+
+    #[test]
+    fn a_node_without_a_proxy_exports_no_empty_family() {
+        assert_eq!(exported(ProxyReport::default()), "# EOF\n");
+    }
+
+    #[test]
+    fn the_metrics_of_a_proxy_have_its_counts_and_are_documented() {
+        let statistics = DomainStatistics {
+            requests: 5,
+            errors: 1,
+            latency_us_sum: 2_500_000,
+            latency_buckets: vec![(1000, 3), (u64::MAX, 2)],
+            backends: Vec::new(),
+        };
+        let mut report = ProxyReport::default();
+        report.statistics.insert("a.test".to_owned(), statistics);
+        let text = exported(report);
+        for sample in [
+            r#"blixard_domain_requests_total{domain="a.test"} 5"#,
+            r#"blixard_domain_errors_total{domain="a.test"} 1"#,
+            r#"blixard_domain_response_seconds_sum{domain="a.test"} 2.5"#,
+            r#"blixard_domain_response_seconds_count{domain="a.test"} 5"#,
+            r#"blixard_domain_response_seconds_bucket{le="0.001",domain="a.test"} 3"#,
+            r#"blixard_domain_response_seconds_bucket{le="+Inf",domain="a.test"} 5"#,
+        ] {
+            assert!(text.lines().any(|line| line == sample), "{sample}\n{text}");
+        }
+
+        let document = include_str!("../../../../docs/metrics.md");
+        for line in text.lines().filter_map(|line| line.strip_prefix("# HELP ")) {
+            let (name, help) = line.split_once(' ').unwrap();
+            let start = format!("| `{name}");
+            let end = format!("| `domain` | {} |", help.trim_end_matches('.'));
+            let mut rows = document.lines();
+            assert!(
+                rows.any(|row| row.starts_with(&start) && row.ends_with(&end)),
+                "docs/metrics.md lacks {line}"
+            );
+        }
     }
 }

@@ -14,6 +14,12 @@ use crate::openmetrics::{self, Family};
 use crate::program::{TIMEOUT, as_text, eventually, free_address};
 
 const VM_USAGE: (&str, &str) = ("BLIXARD_METRICS_VM_USAGE", "true");
+/// Metrics that only a node with a proxy exports. The fake driver has none, so a test beside their code compares them.
+const PROXY_METRICS: [&str; 3] = [
+    "blixard_domain_requests_total",
+    "blixard_domain_errors_total",
+    "blixard_domain_response_seconds",
+];
 
 /// Starts a cluster with some activity: an image was imported and copied, one vm runs, and another fits no node.
 fn busy_cluster() -> Cluster {
@@ -64,6 +70,8 @@ fn busy_cluster() -> Cluster {
                 "64M",
                 "--require",
                 "no=such",
+                "--domain",
+                "vast.example.org@all",
                 "--no-wait",
             ],
         )
@@ -127,6 +135,7 @@ fn documented_metrics_equal_the_exported_ones() {
                 cell()?,
             ))
         })
+        .filter(|(name, ..)| !PROXY_METRICS.contains(&name.as_str()))
         .collect();
     // Only the leader has metrics about other nodes, and each node counts its own requests. So the samples of all nodes
     // are combined.
