@@ -76,6 +76,10 @@ const OPEN: &[&str] = &[
     "GET /v1/lans",
     "POST /v1/net/join",
     "GET /v1/net/tunnel",
+    "GET /v1/domains",
+    "POST /v1/domains/{domain}",
+    "POST /v1/domains/{domain}/renew",
+    "DELETE /v1/domains/{domain}",
 ];
 
 fn project(name: &str) -> ProjectName {
@@ -163,7 +167,8 @@ impl Team {
         let client = client.in_project(None);
         until_teams_work(&client).await;
         put_project(&client, json!({ "name": "shop" })).await;
-        put_project(&client, json!({ "name": "lab" })).await;
+        let lab = json!({ "name": "lab", "domains": ["secret-lab.test@all"] });
+        put_project(&client, lab).await;
         import(&client, "shared", kernel(1, 4096)).await;
         let in_lab = bench.client(&nodes[0]).await;
         let in_lab = in_lab.in_project(Some(&project("lab")));
@@ -179,6 +184,10 @@ impl Team {
             let policy = json!({ "name": name, "labels": { "secret-key": "other" }, "ha": true });
             let line = format!("PUT /v1/policies/{name}");
             admin.succeeds(&line, json!({ "definition": policy })).await;
+        }
+        for domain in ["secret-lab.test", "secret-default.test"] {
+            let line = format!("POST /v1/domains/{domain}");
+            admin.succeeds(&line, json!({ "health_path": "/up" })).await;
         }
         for (name, image) in [
             ("secret-vm.lab", "secret-image"),
@@ -235,6 +244,7 @@ impl Team {
                 "lans",
                 "targets",
                 "policies",
+                "domains",
             ] {
                 let line = format!("GET /v1/{path}");
                 let headers = [("x-blixard-project", project)];
@@ -420,6 +430,14 @@ async fn no_body_reaches_into_another_project() {
             Value::Null,
         ),
     ];
+    let health_check = json!({ "health_path": "/other" });
+    requests.extend([
+        ("POST /v1/domains/secret-lab.test", health_check.clone()),
+        ("POST /v1/domains/secret-default.test", health_check),
+        ("POST /v1/domains/secret-lab.test/renew", Value::Null),
+        ("DELETE /v1/domains/secret-lab.test", Value::Null),
+        ("DELETE /v1/domains/secret-default.test", Value::Null),
+    ]);
     for dry_run in [true, false] {
         let mut cd = with("image", json!("secret-image"));
         cd["cdrom"] = json!(true);

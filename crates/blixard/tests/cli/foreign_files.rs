@@ -44,6 +44,7 @@ const ONLY_READ: &[&str] = &[
     "backup verify --key-file",
     "config show --data-dir",
     "doc set FILE",
+    "domain set --health",
     "image import DISKFILE",
     "share PATH",
     "vm cd insert NAME|FILE",

@@ -141,7 +141,7 @@ fn the_schemas_have_the_documented_arguments_and_hide_secrets() {
         ("blixard_pool", "host* name* path*"),
         (
             "blixard_project",
-            "devices disk lans memory name* outbound pools ports targets vcpus vms",
+            "devices disk domains lans memory name* outbound pools ports targets vcpus vms",
         ),
         ("blixard_volume", "image name* pool replicas size*"),
     ] {

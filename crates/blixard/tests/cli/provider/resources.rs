@@ -613,3 +613,29 @@ fn a_destroy_spares_another_resource_that_has_taken_the_name() {
         assert!(error.detail.contains("tofu import"), "{kind}: {error:?}");
     }
 }
+
+#[test]
+fn a_vm_has_the_domains_that_its_project_is_granted() {
+    let env = TestEnv::new();
+    let node = start_node(&env);
+    let mut tofu = Tofu::start(&env, &json!({ "addr": node.address }));
+    let project = json!({ "name": "web", "outbound": "all", "domains": ["web.test@all"] });
+    assert_eq!(tofu.converge(PROJECT, &project), Action::Create);
+
+    let with_domain = |domain: &str| {
+        let cards = json!([{ "domains": [domain] }]);
+        json!({ "name": "wiki.web", "image": "base", "start": false, "network_cards": cards })
+    };
+    // The node writes this name in lower case, and adds the port. The next plan must show no change.
+    let first = with_domain("Wiki.web.test@all");
+    assert_eq!(tofu.converge(VM, &first), Action::Create);
+    let second = with_domain("www.web.test:3000@1");
+    assert_eq!(tofu.converge(VM, &second), Action::Update);
+    let shown = run(&env, "vm show wiki.web -o json").json();
+    let domains = &shown["options"]["network"]["domains"];
+    assert_eq!(*domains, json!(["www.web.test:3000@1"]));
+
+    assert_fails(tofu.plan(VM, &with_domain("other.test@all")), "other.test");
+    run(&env, "vm set wiki.web --remove-domain www.web.test");
+    assert_eq!(tofu.converge(VM, &second), Action::Update);
+}
