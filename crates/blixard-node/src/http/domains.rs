@@ -83,10 +83,10 @@ impl Collector for Latencies {
     }
 }
 
-/// Returns the upper bound of a bucket in seconds. The library writes the highest number as `+Inf`.
+/// Returns the upper bound of a bucket in seconds. Prometheus computes no quantile without the bound `+Inf`.
 fn bound(us: u64) -> f64 {
     if us == u64::MAX {
-        f64::MAX
+        f64::INFINITY
     } else {
         us as f64 / 1e6
     }

@@ -593,6 +593,10 @@ fn dashboard_queries_return_samples() {
                 .as_str()
                 .unwrap()
                 .replace("$__rate_interval", RATE_INTERVAL);
+            if PROXY_METRICS.iter().any(|name| query.contains(name)) {
+                assert_eq!(prometheus.query(&query), Ok(vec![]), "{query}");
+                continue;
+            }
             let mut last = Err("no query was sent".to_owned());
             let result = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
                 eventually("samples", || {

@@ -242,7 +242,7 @@ fn examples_with_next_step() -> Vec<Example> {
         }),
         example(MigrationFault::NothingToCancel(name())),
         example(MigrationFault::PlanHasChanged { vm: text() }),
-        example(DomainFault::NotGranted("a.org".parse().unwrap())),
+        example(DomainFault::NotGranted("a.org".parse().expect("a domain"))),
         example(DomainFault::KeyWithoutCertificate),
         example(DomainFault::BadCertificate {
             reason: text(),
