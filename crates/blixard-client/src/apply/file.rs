@@ -190,7 +190,7 @@ impl FileText {
 /// Returns true if the plan for a file needs the names of the hosts.
 pub fn names_hosts(file: &ClusterFile) -> bool {
     let mut services = file.stack.iter().flat_map(|stack| &stack.services);
-    services.any(|service| service.host.is_some() || service.publish_on.is_some())
+    services.any(Service::names_hosts)
         || file.has_unresolved_hosts
         || !file.pools.is_empty()
         || !file.devices.is_empty()

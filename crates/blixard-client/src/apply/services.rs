@@ -140,7 +140,7 @@ async fn set_hosts(
     service: &Service,
     vm: &mut VmDefinition,
 ) -> anyhow::Result<()> {
-    if service.host.is_none() && service.publish_on.is_none() && service.domains.is_empty() {
+    if !service.names_hosts() {
         return Ok(());
     }
     let hosts = cluster.hosts().await?;

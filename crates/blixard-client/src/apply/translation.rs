@@ -25,6 +25,7 @@ pub(super) struct ServiceSummary {
     ha: bool,
     backup: Option<String>,
     ports: Vec<String>,
+    domains: Vec<String>,
     /// Each volume by its folder.
     volumes: BTreeMap<String, VolumeSummary>,
     /// Folders of the shares of file servers.
@@ -69,6 +70,7 @@ impl ServiceSummary {
             ha: vm.ha,
             backup: vm.backup.as_ref().map(ToString::to_string),
             ports: vm.card().publish.iter().map(ToString::to_string).collect(),
+            domains: service.domains.clone(),
             volumes,
             shares: settings.shares.keys().cloned().collect(),
             files: vm.first_boot.inline_files.keys().cloned().collect(),
@@ -118,6 +120,9 @@ impl fmt::Display for ServiceSummary {
         }
         if !self.ports.is_empty() {
             writeln!(f, "  ports {}", clean(&list(&self.ports)))?;
+        }
+        if !self.domains.is_empty() {
+            writeln!(f, "  domains {}", clean(&list(&self.domains)))?;
         }
         for (folder, VolumeSummary { name, size }) in &self.volumes {
             writeln!(f, "  volume {name} of {size} at {}", clean(folder))?;

@@ -8,32 +8,38 @@ const KNOWN_TAGS: [&str; 9] = [
     "binary", "bool", "float", "int", "map", "merge", "null", "seq", "str",
 ];
 /// Keys whose value is a mapping.
-const MAPPING_KEYS: [&str; 9] = [
+const MAPPING_KEYS: [&str; 12] = [
     "container",
     "env",
     "first_boot",
     "hardware",
+    "hosts",
     "inline_files",
     "labels",
     "mounts",
     "placement",
     "require",
+    "shares",
+    "sysctls",
 ];
 /// Keys whose value is a list. `vms` is left out on purpose: an empty list lets `--prune` delete all VMs, so the author
 /// has to write `[]`.
-const LIST_KEYS: [&str; 13] = [
+const LIST_KEYS: [&str; 16] = [
     "allow",
     "cds",
     "devices",
     "disks",
+    "domains",
     "files",
     "ignore_policies",
     "lans",
     "pools",
     "ports",
     "publish",
+    "read_only",
     "ssh_keys",
     "targets",
+    "tmpfs",
     "volumes",
 ];
 

@@ -55,6 +55,11 @@ impl Service {
             executables: BTreeSet::new(),
         }
     }
+
+    /// Returns true if the service may have the name of a host, which only the cluster can turn into a number.
+    pub(crate) fn names_hosts(&self) -> bool {
+        self.host.is_some() || self.publish_on.is_some() || !self.domains.is_empty()
+    }
 }
 
 /// A service that has to be ready before another one starts.

@@ -349,3 +349,36 @@ fn the_volumes_of_a_service_outlast_it_and_a_refused_file_changes_nothing() {
     has_all(&bench.ok("apply -f shop --prune"), &["VM db: deleted"]);
     assert_eq!(bench.ok("volume list -o name"), volumes);
 }
+
+#[test]
+fn a_service_gets_and_loses_its_domain() {
+    let bench = Bench::start();
+    bench.ok("host label 1 name=cloud");
+    let describe = |domains: &str| {
+        let file = format!(
+            "services:\n  web:\n    image: HOST/app-1\n    x-blixard:\n      \
+            memory: 64M\n      disk: 16M\n      domains: [{domains}]\n"
+        );
+        bench.write("shop/compose.yaml", &file);
+    };
+    let apply = "apply -f shop/compose.yaml --no-start";
+
+    describe("'Shop.example.org:3000@cloud'");
+    let plan = bench.ok(&format!("{apply} --dry-run"));
+    has_all(&plan, &["domains Shop.example.org:3000@cloud"]);
+    bench.ok(apply);
+    let domains = || bench.vm("web")["options"]["network"]["domains"].take();
+    assert_eq!(domains(), json!(["shop.example.org:3000@1"]));
+    assert!(bench.ok(apply).ends_with("VMs: 1 unchanged\n"));
+
+    describe("shop.example.org");
+    let refused = bench.run(apply).ends_with(Exit::Usage);
+    has_all(
+        &refused.stderr,
+        &["compose.yaml:7", "names no public hosts"],
+    );
+
+    describe("");
+    bench.ok(apply);
+    assert_eq!(domains(), Value::Null);
+}

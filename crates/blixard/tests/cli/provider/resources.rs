@@ -635,7 +635,10 @@ fn a_vm_has_the_domains_that_its_project_is_granted() {
     let domains = &shown["options"]["network"]["domains"];
     assert_eq!(*domains, json!(["www.web.test:3000@1"]));
 
-    assert_fails(tofu.plan(VM, &with_domain("other.test@all")), "other.test");
     run(&env, "vm set wiki.web --remove-domain www.web.test");
     assert_eq!(tofu.converge(VM, &second), Action::Update);
+
+    // The plan passes, because the same apply could grant the name.
+    let plan = tofu.plan(VM, &with_domain("other.test@all")).unwrap();
+    assert_fails(tofu.apply(&plan), "other.test");
 }
