@@ -134,6 +134,7 @@ const DASHBOARD: &[Tests] = &[Tests {
     program: "blixard::cli",
     prefixes: &[
         "dashboard_containers::",
+        "dashboard_domains::",
         "dashboard_forms::",
         "dashboard_help::",
         "dashboard_outage::",

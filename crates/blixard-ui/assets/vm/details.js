@@ -214,7 +214,13 @@ function openReachForm(name) {
 }
 
 /** @type {Tab} */
-export const networkTab = (_, name) => (vm) => {
+export function networkTab(signal, name) {
+  const domainsOf = followDomains(signal);
+  return (vm) => networkCard(name, vm, domainsOf(vm));
+}
+
+/** @type {(name: string, vm: Vm, domains: Content) => Content} */
+function networkCard(name, vm, domains) {
   const own = vm.options?.network;
   const lans = (vm.options?.lans ?? []).map(({ network, ip, mac }) =>
     h("div", h("span.name", network), ` ${ip ?? "DHCP"}, ${mac}`),
@@ -230,6 +236,7 @@ export const networkTab = (_, name) => (vm) => {
       Network: own ? ["private, as ", h("code", `${name}.internal`)] : "a NAT of its own",
       Addresses: joined(vmAddresses(vm)),
       "Published ports": portLinks(vm),
+      Domains: domains,
       "MAC address": vm.options?.mac,
       "Other VMs":
         own &&
@@ -238,4 +245,4 @@ export const networkTab = (_, name) => (vm) => {
       "Cards in LANs": lans.length > 0 && lans,
     }),
   );
-};
+}

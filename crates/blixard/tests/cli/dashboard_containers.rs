@@ -88,12 +88,21 @@ fn a_user_pulls_an_image_and_configures_and_updates_a_container() {
     browser.press("[aria-label='Change container']");
     browser.type_into("dialog [name=env]", "\nMODE=fast");
     browser.fill("user", "70:70");
+    browser.fill("share", "/media=nas:/export/media,ro");
+    browser.fill("tmpfs", "/run/app");
+    browser.fill("sysctl", "net.ipv4.ip_forward=1");
+    browser.fill("health-cmd", "pg_isready\n--quiet");
+    browser.fill("health-retries", "5");
     browser.click("Save");
     browser.sees("dialog", "at the next start");
     browser.sees("dialog", "The VM is changed");
     browser.cancel();
     settings["env"]["MODE"] = json!("fast");
     settings["user"] = json!("70:70");
+    settings["shares"] = json!({ "/media": { "source": "nas:/export/media", "options": "ro" } });
+    settings["tmpfs"] = json!(["/run/app"]);
+    settings["sysctls"] = json!({ "net.ipv4.ip_forward": "1" });
+    settings["health_check"] = json!({ "command": ["pg_isready", "--quiet"], "retries": 5 });
 
     env.run(&["vm", "stop", "db"]).succeeds();
     browser.click("Update image");

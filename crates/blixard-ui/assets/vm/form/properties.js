@@ -2,6 +2,7 @@
 
 import { BANDWIDTH, MINUTES, SECONDS, SIZE } from "../../pickers/quantity.js";
 import { retentionField, scheduleField, snapshotsField } from "../../pickers/schedule.js";
+import { hostWord, nodes } from "../../state.js";
 
 /**
  * @typedef {object} Property
@@ -197,7 +198,7 @@ export const SECTIONS = {
       label: "Domains",
       flag: "domain",
       kind: "words",
-      hint: "wiki.example.org:80@site=cloud",
+      hint: "NAME:PORT@HOST, as in wiki.example.org:80@cloud",
     },
     {
       path: "network_cards.outbound",
@@ -396,7 +397,7 @@ function placeOf(definition, { path, isInLan }) {
   if (first === "disks") return [((definition.disks ??= [])[0] ??= { size: "" }), second];
   /** @type {Record<string, any>} */
   const all = definition;
-  if (third) return [((all[first] ??= {})[second] ??= {}), third];
+  if (first === "container" && third) return [((all[first] ??= {})[second] ??= {}), third];
   return second ? [(all[first] ??= {}), second] : [all, first];
 }
 
@@ -435,6 +436,16 @@ function parseShare(line) {
   return [folder, { source, options }];
 }
 
+/** Returns a domain with the name of its public host, in place of the number. @param {string} domain */
+const withHostName = (domain) => domain.replace(/(?<=@)\d+$/, (id) => hostWord(id) ?? id);
+
+/** Returns a domain with the number of its public host, because the API knows no names. @param {string} domain */
+function withHostNumber(domain) {
+  const [target, word] = domain.split("@");
+  const host = nodes().find(({ id }) => hostWord(id)?.toLowerCase() === word?.toLowerCase());
+  return host ? `${target}@${host.id}` : domain;
+}
+
 /** Returns the text of each property's field. @param {Definition} original */
 export function valuesOf(original) {
   const definition = structuredClone(original);
@@ -448,6 +459,7 @@ export function valuesOf(original) {
         .map((card) => card.network)
         .join(" ");
     if (property.flag === "cd") return definition.hardware?.cds?.map((drive) => drive.image ?? "none").join(" ");
+    if (property.flag === "domain") return value?.map(withHostName).join(" ");
     if (property.kind === "switch") return (value ?? property.isOn) ? "on" : "";
     if (property.kind === "texts") return value && (toLines(value) || NO_TEXTS);
     if (property.flag === "share")
@@ -505,6 +517,7 @@ export function withValues(original, properties, values) {
     else if (property.flag === "cd") owner[key] = items.map((image) => (image === "none" ? {} : { image }));
     else if (property.kind === "switch") owner[key] = Boolean(text);
     else if (!text.trim()) delete owner[key];
+    else if (property.flag === "domain") owner[key] = items.map(withHostNumber);
     else if (property.flag === "share") owner[key] = Object.fromEntries(items.map(parseShare));
     else if (property.kind === "pairs" || property.kind === "variables")
       owner[key] = Object.fromEntries(items.map((pair) => pair.split(/=(.*)/s, 2).concat("")));
