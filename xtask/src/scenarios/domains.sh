@@ -1,5 +1,6 @@
 # Guests behind a NAT get certificates from Pebble through two public hosts, and answer curl and Chromium. Hosts 1 and 2
 # are public, hosts 3 to 5 are at home, and this shell is the internet. FRONT is the script that stands before Pebble.
+# GRPC_PEER is a client and server of gRPC, which GRPC_PYTHON runs.
 : || . prelude.sh # Never runs: see .shellcheckrc.
 
 on() {
@@ -166,6 +167,14 @@ same "$(proxies 2)" "$proxy"
 kill -KILL "$proxy"
 eventually visit wiki.example.org 2
 
+step "an upload of ten minutes begins, and has to outlast the dead nodes and the new routes below"
+add_records files.example.org
+blixard vm create files --image tiny --memory 256M --require site=home --domain files.example.org@site=cloud
+blixard vm exec files --timeout 5m -- 'mkdir /www/cgi-bin; printf "#!/bin/sh\nsum=\$(md5sum); echo; echo \$sum\n" >/www/cgi-bin/sum; chmod +x /www/cgi-bin/sum'
+head -c 6100K /dev/urandom >upload
+page=cgi-bin/sum visit files.example.org 1 --max-time 900 --limit-rate 10K --data-binary @upload --write-out '%{time_total}' >upload.out &
+uploader=$!
+
 step "a leader that dies at any step of an order costs no second certificate"
 for path in order-plz my-order authZ chalZ finalize-order certZ; do
     name=$(echo "$path" | tr Z z).example.org
@@ -243,6 +252,26 @@ blixard doctor | grep -q 'www.shop.test: its certificate expires within 10 days'
 on 1 curl --silent http://192.0.2.11:8001/metrics | grep 'domain_requests_total{domain="www.shop.test"}'
 blixard vm stop shop-1 shop-2
 same "$(status_of www.shop.test 1)" 503
+
+step "a gRPC stream and a guest's own TLS pass"
+# The tiny guest has neither server, so it relays both ports to this shell.
+"$GRPC_PYTHON" "$GRPC_PEER" serve 192.0.2.1:50051 >grpc.log 2>&1 &
+openssl s_server -www -accept 192.0.2.1:4433 -cert own.pem -key own.key >tls.log 2>&1 &
+for port in 50051 4433; do
+    blixard vm exec files -- "setsid nc -ll -p $port -e nc 192.0.2.1 $port </dev/null >/dev/null 2>&1 &"
+done
+add_records grpc.example.org
+blixard vm set files --domain grpc.example.org:50051/h2c@site=cloud --domain own.shop.test:4433/tls@site=cloud
+soon visit own.shop.test 2 --output tls.out
+grep -q s_server tls.out
+answers_grpc() { [ "$("$GRPC_PYTHON" "$GRPC_PEER" call grpc.example.org roots.pem | xargs)" = 'ONE TWO OUT_OF_RANGE no more' ]; }
+eventually answers_grpc
+
+step "the upload has arrived whole"
+wait $uploader
+same "$(head -n 1 upload.out)" "$(md5sum <upload | xargs)"
+[ "$(tail -n 1 upload.out | cut -d. -f1)" -ge 600 ]
+blixard vm delete files --yes
 
 step "the removal of a host replaces the account and the certificates"
 account=$(blixard acme show default -o json | json "['account']")

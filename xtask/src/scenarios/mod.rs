@@ -71,8 +71,14 @@ pub(crate) fn domains() -> Result<()> {
         setup::Tool::Chromium,
     ];
     prepare(&[setup::SCENARIOS, &tools].concat())?;
-    let front = workspace_root().join("xtask/src/scenarios/acme_front.py");
-    let paths = [&tiny_guest()?[..], &[("FRONT", front)]].concat();
+    let scripts = workspace_root().join("xtask/src/scenarios");
+    let with_grpc = setup::from_pypi("grpc", "grpcio==1.86.1")?;
+    let others = [
+        ("FRONT", scripts.join("acme_front.py")),
+        ("GRPC_PEER", scripts.join("grpc_peer.py")),
+        ("GRPC_PYTHON", with_grpc.join("python")),
+    ];
+    let paths = [&tiny_guest()?[..], &others].concat();
     run("domains", include_str!("domains.sh"), &paths)
 }
 

@@ -151,6 +151,11 @@ boot_a_microvm() {
     must grep -q '^vhost-' /proc/"$(qemu_of small)"/task/*/comm
 }
 
+domain_answers() {
+    printf 'GET / HTTP/1.1\r\nHost: small.test\r\nConnection: close\r\n\r\n' |
+        openssl s_client -quiet -verify_return_error -CAfile small.pem -servername small.test 127.0.0.1:443 | grep 'hello from small'
+}
+
 boot_a_pc() {
     step "a nested guest reaches the guest of the other node by its name"
     run blixard vm create web --image linux --memory 1G --disk 16M --screen --nested --node 1
@@ -158,6 +163,18 @@ boot_a_pc() {
     said 'hello from small'
     boot=$(tail -n 1 output)
     must grep -q '^vhost-' /proc/"$(qemu_of web)"/task/*/comm
+
+    step "the proxy of the packaged service serves the guest of the other node, without privileges"
+    run openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=small -addext subjectAltName=DNS:small.test \
+        -addext basicConstraints=critical,CA:FALSE -keyout small.key -out small.pem
+    run blixard domain set small.test --certificate small.pem --key small.key
+    run blixard vm set small --domain small.test@1
+    eventually domain_answers
+    proxy=$(grep -lsaP '^[^\0]*blixard\0proxy\0' /proc/[0-9]*/cmdline | cut -d/ -f3)
+    must [ "$(awk '/^(Uid|CapEff|Seccomp):/ { print $2 }' "/proc/$proxy/status" | xargs)" = '65534 0000000000000000 2' ]
+    must systemctl restart blixard
+    eventually domain_answers
+    must [ -e "/proc/$proxy" ]
 
     step "a guest reboots"
     blixard vm exec small reboot || true
