@@ -42,11 +42,13 @@ mod plan;
 mod pools;
 mod processors;
 mod projects;
+mod proxy;
 mod reach;
 mod replicate;
 mod s3;
 mod samples;
 mod scale;
+mod site;
 mod swarm;
 mod transfer;
 mod update;
@@ -279,6 +281,11 @@ const BENCHES: &[Bench] = &[
         name: "guest-net",
         about: "traffic of guests to the outside and between hosts, compared with QEMU, passt, NAT and wireguard-go; needs root",
         run: guest_net::run,
+    },
+    Bench {
+        name: "proxy",
+        about: "requests, handshakes, downloads and WebSockets through the proxy of domains, compared with Caddy and nginx; needs root",
+        run: proxy::run,
     },
     Bench {
         name: "guest-disk",

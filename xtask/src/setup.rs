@@ -124,6 +124,10 @@ pub enum Tool {
     Bindfs,
     /// `pebble`: a CA for tests, from the makers of Let's Encrypt.
     Pebble,
+    /// `wrk` and `h2load`: the clients of the benchmark `proxy`.
+    Wrk,
+    /// See [`Tool::Wrk`].
+    H2load,
     /// `docker-registry`: serves the images of containers.
     Registry,
     /// `umoci`: builds and unpacks them.
@@ -348,6 +352,8 @@ impl Tool {
             Self::Fdtput => "fdtput",
             Self::Bindfs => "bindfs",
             Self::Pebble => "pebble",
+            Self::Wrk => "wrk",
+            Self::H2load => "h2load",
             Self::Registry => "docker-registry",
             Self::Umoci => "umoci",
             Self::Skopeo => "skopeo",
@@ -402,6 +408,9 @@ impl Tool {
             (Self::Strace, _) => "strace",
             (Self::Bindfs, _) => "bindfs",
             (Self::Pebble, _) => "pebble",
+            (Self::Wrk, _) => "wrk",
+            (Self::H2load, Debian | Ubuntu) => "nghttp2-client",
+            (Self::H2load, _) => "nghttp2",
             (Self::Registry, _) => "docker-registry",
             (Self::Umoci, _) => "umoci",
             (Self::Skopeo, _) => "skopeo",

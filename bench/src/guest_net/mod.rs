@@ -2,7 +2,6 @@
 //! guest would be the limit.
 
 mod peers;
-mod site;
 mod traffic;
 
 use std::net::{Ipv4Addr, TcpListener};
@@ -14,9 +13,9 @@ use blixard_lab::Link;
 use super::Request;
 use super::latency::LatencyRows;
 use super::samples::{Goal, Results, Samples};
+use super::site::{End, Site};
 use super::usage::Usage;
-use site::Site;
-use traffic::{End, PORT};
+use traffic::PORT;
 use xtask::{cluster, guest, setup};
 
 /// Round trip between two distant hosts. Each of the four links on the way adds a quarter.

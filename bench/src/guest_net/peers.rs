@@ -6,8 +6,7 @@ use std::process::{Command, Stdio};
 use anyhow::{Context, Result};
 use blixard_lab::KillOnDrop;
 
-use super::site::Site;
-use super::traffic::End;
+use crate::site::{End, Site};
 use xtask::process;
 
 /// Part of a script that waits for a condition, for at most ten seconds.

@@ -2,29 +2,23 @@
 
 use std::ffi::OsString;
 use std::io::{self, Read, Write};
-use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream, UdpSocket};
+use std::net::{Shutdown, TcpListener, TcpStream, UdpSocket};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result};
-use blixard_lab::{Host, Lab};
+use blixard_lab::Lab;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{RcvBufForce, TcpCongestion};
 
 use crate::latency::{self, Latency};
+use crate::site::End;
 
 pub(super) const PORT: u16 = 5001;
 const TIMEOUT: Duration = Duration::from_secs(20);
 const PING_INTERVAL: Duration = Duration::from_millis(100);
 /// Time after which no more datagrams are expected.
 const SILENCE: Duration = Duration::from_secs(1);
-
-/// Namespace with its address.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct End {
-    pub(super) host: Host,
-    pub(super) address: Ipv4Addr,
-}
 
 fn mbit_per_s(bytes: usize, begun: Instant) -> f64 {
     bytes as f64 * 8e-6 / begun.elapsed().as_secs_f64()

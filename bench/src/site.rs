@@ -2,18 +2,26 @@
 
 use std::net::Ipv4Addr;
 use std::os::unix::net::UnixStream;
+use std::path::Path;
+use std::process::Command;
 use std::sync::Arc;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use blixard_lab::{Family, Host, Lab, Link, browser};
 use nix::sys::socket::{getsockopt, sockopt::PeerCredentials};
 
 use super::Request;
-use super::traffic::End;
 use xtask::cluster::{self, Cluster, JoinMode};
 use xtask::{process, service};
 
 const NODE_PORT: u16 = 7001;
+
+/// Namespace with its address.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct End {
+    pub(super) host: Host,
+    pub(super) address: Ipv4Addr,
+}
 
 pub(super) struct Site {
     pub(super) cluster: Cluster,
@@ -115,39 +123,69 @@ impl Site {
     /// Connects a namespace to a node's router, in place of the guest of a stopped VM.
     pub(super) fn namespace_guest(&mut self, node: u64) -> Result<End> {
         let name = format!("guest{node}");
-        let host = self.spare[node as usize - 1];
         self.halted_guest(node, &name)?;
         self.cluster.ask(1, &["vm", "stop", &name, "--force"])?;
-        let status = self.cluster.ask_json(1, &["vm", "status", &name])?;
+        self.replace_guest(node, &name)
+    }
+
+    /// Connects a namespace to a node's router, in place of the guest of a VM. The VM gets the name `namespaceNODE`.
+    pub(super) fn replace_guest(&mut self, node: u64, name: &str) -> Result<End> {
+        let host = self.spare[node as usize - 1];
+        let status = self.cluster.ask_json(1, &["vm", "status", name])?;
         let address: Ipv4Addr = cluster::text(&status, "/options/network/address")?.parse()?;
 
         let [_, subnet, high, low] = address.octets();
+        let device = format!("vm{high:02x}{low:02x}");
         let router = self.router(node)?;
+        // A guest that runs keeps its tap, under a name that the router ignores.
+        let rename_tap = format!(
+            "! ip link show {device} || {{ ip link set {device} down; ip link set {device} name unused; }}"
+        );
+        let mut in_router = Command::new("nsenter");
+        in_router.args(["--net", "--target", &router.to_string()]);
+        process::output(in_router.args(["sh", "-ec", &rename_tap]))?;
         self.shell(
             host,
             &format!(
-                "ip link add eth0 type veth peer name vm{high:02x}{low:02x} netns {router}
+                "ip link add eth0 type veth peer name {device} netns {router}
                  ip address add {address}/16 dev eth0; ip link set eth0 up; ip route add default via 10.{subnet}.0.1"
             ),
         )?;
         // The router looks for the device of each guest when its configuration changes.
         self.cluster
-            .ask(1, &["vm", "rename", &name, &format!("namespace{node}")])?;
+            .ask(1, &["vm", "rename", name, &format!("namespace{node}")])?;
         let is_up = format!(
             "ip netns exec {} ip link show eth0 | grep -q LOWER_UP",
             self.namespace(host)?
         );
         self.cluster.wait_for("the router's device", |_| {
-            process::output(std::process::Command::new("sh").args(["-c", &is_up]))
+            process::output(Command::new("sh").args(["-c", &is_up]))
         })?;
         Ok(End { host, address })
     }
 
     /// Returns the process id of a node's router.
     pub(super) fn router(&self, node: u64) -> Result<u32> {
-        let socket = UnixStream::connect(self.cluster.data_dir(node).join("router/guests.sock"))
-            .context("find the router")?;
-        Ok(getsockopt(&socket, PeerCredentials)?.pid().try_into()?)
+        self.listener_of(node, "router/guests.sock")
+    }
+
+    /// Returns the id of the process that listens at a socket in a node's data directory.
+    pub(super) fn listener_of(&self, node: u64, path: &str) -> Result<u32> {
+        listener_at(&self.cluster.data_dir(node).join(path))
+    }
+
+    /// Like [`Self::listener_of`], but waits for such a process that is not the `old` one.
+    pub(super) fn await_listener(
+        &mut self,
+        node: u64,
+        path: &str,
+        old: Option<u32>,
+    ) -> Result<u32> {
+        self.cluster.wait_for(path, |cluster| {
+            let pid = listener_at(&cluster.data_dir(node).join(path))?;
+            ensure!(Some(pid) != old, "the old process still listens");
+            Ok(pid)
+        })
     }
 
     /// Returns how often a stream of guests' packets has failed on a node.
@@ -175,4 +213,10 @@ impl Site {
         }
         self.cluster.shut_down()
     }
+}
+
+fn listener_at(path: &Path) -> Result<u32> {
+    let socket =
+        UnixStream::connect(path).with_context(|| format!("connect to {}", path.display()))?;
+    Ok(getsockopt(&socket, PeerCredentials)?.pid().try_into()?)
 }
