@@ -227,7 +227,9 @@ fn spawn_nginx(mut nginx: Command, dir: &Path, name: &str, http: &str) -> Result
     );
     let file = format!("{path}.conf");
     fs::write(&file, settings).context("write the settings of nginx")?;
-    spawn(nginx.args(["-e", &format!("{path}.log"), "-c", &file]))
+    nginx.args(["-e", &format!("{path}.log"), "-c", &file]);
+    // Current versions warn about the only way to turn on HTTP/2 that older ones know.
+    spawn(nginx.stderr(Stdio::null()))
 }
 
 fn start_backend(site: &Site, nginx: &Path, host: Host) -> Result<KillOnDrop> {
