@@ -143,11 +143,10 @@ impl Generator {
             "\"127.0.0.1:90-91:70-71\"",
             "{target: 80, published: \"82\"}",
         ];
+        // A list has one mount for each path. Of two, Docker takes the first if an earlier file has the second too.
         let volumes = [
-            "\"/one\"",
-            "\"/two\"",
-            "{type: tmpfs, target: /one}",
-            "\"nas:/two:ro\"",
+            self.one_of(&["\"/one\"", "{type: tmpfs, target: /one}"]),
+            self.one_of(&["\"/two\"", "\"nas:/two:ro\""]),
             "\"nas:/three\"",
         ];
         let checks = [

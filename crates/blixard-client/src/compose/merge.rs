@@ -3,8 +3,6 @@
 //! Mappings merge key by key, lists are joined, and any other value replaces the earlier one. Where a list may have
 //! only one entry for a target, such as `volumes`, the translation lets the last entry win.
 
-use std::collections::BTreeSet;
-
 use super::findings::Translated;
 use super::tree::{Mapping, MergeRule, Node, Value};
 
@@ -97,14 +95,7 @@ fn merge(earlier: &mut Node, later: Node, path: &mut Vec<String>) {
     }
     match (&mut earlier.value, later.value) {
         (_, Value::Null) => {}
-        (Value::List(items), Value::List(mut further)) => {
-            // Docker drops a mount that the earlier list has already, so that mount does not become the last one.
-            if path.last().is_some_and(|key| key == "volumes") {
-                let known = BTreeSet::from_iter(items.iter().map(content_of));
-                further.retain(|item| !known.contains(&content_of(item)));
-            }
-            items.extend(further);
-        }
+        (Value::List(items), Value::List(further)) => items.extend(further),
         (Value::Mapping(entries), Value::Mapping(further)) => {
             for (key, node) in further {
                 let Some(entry) = entries.get_mut(&key) else {
@@ -117,20 +108,6 @@ fn merge(earlier: &mut Node, later: Node, path: &mut Vec<String>) {
             }
         }
         (_, value) => *earlier = Node { value, ..later },
-    }
-}
-
-/// Returns a text that is equal for equal values, wherever they stand.
-fn content_of(node: &Node) -> String {
-    match &node.value {
-        Value::Null => String::new(),
-        Value::Text(text) => format!("{text:?}"),
-        Value::List(items) => format!("[{}]", String::from_iter(items.iter().map(content_of))),
-        Value::Mapping(entries) => {
-            let entries = entries.iter();
-            let entries = entries.map(|(key, value)| format!("{key:?}:{},", content_of(value)));
-            format!("{{{}}}", String::from_iter(entries))
-        }
     }
 }
 

@@ -166,6 +166,19 @@ fn the_shell_wins_over_dotenv_and_environment_over_env_file() {
 }
 
 #[test]
+fn a_later_file_brings_back_a_mount_that_was_replaced() {
+    let in_memory = app("volumes: [{type: tmpfs, target: /data}]");
+    let translated = stack(&[
+        ("compose.yaml", &app("volumes: [/data]")),
+        ("compose.test.yaml", &in_memory),
+        ("compose.prod.yaml", &app("volumes: [/data]")),
+    ]);
+    let container = &vm(&translated, "app")["container"];
+    assert_eq!(container["tmpfs"], Value::Null);
+    assert_eq!(container["mounts"].as_object().unwrap().len(), 1);
+}
+
+#[test]
 fn later_files_anchors_and_extends_merge_by_the_kind_of_each_key() {
     let first = "x-base: &base\n  image: app\n  user: anchor\n  restart: always\n\
         services:\n  a:\n    user: own\n    <<: *base\n    command: [one, two]\n    environment: [A=1, B=1]\n    \
