@@ -21,6 +21,7 @@ use tokio_rustls::server::{StartHandshake, TlsStream};
 
 use crate::activity::{Activity, OpenRequest, WatchedSocket};
 use crate::balance::{candidates, connect_to_any};
+use crate::batch::Batching;
 use crate::failure::Failure;
 use crate::forward::{self, Client, ResponseBody};
 use crate::limits::{BUFFER_BYTES_MAX, HEADER_BYTES_MAX, STREAMS_MAX};
@@ -65,6 +66,8 @@ async fn accept(proxy: Arc<Proxy>, listener: TcpListener, port: Port) {
             let client = Arc::new(Client {
                 proxy: proxy.clone(),
                 address,
+                address_header: HeaderValue::try_from(address.to_string())
+                    .expect("an address has only visible characters"),
                 slot,
             });
             // The error of a connection concerns only its client, and is not logged.
@@ -256,7 +259,7 @@ impl Session {
                 .max_concurrent_streams(STREAMS_MAX)
                 .max_header_list_size(HEADER_BYTES_MAX)
                 .max_send_buf_size(BUFFER_BYTES_MAX)
-                .serve_connection(TokioIo::new(stream), service)
+                .serve_connection(TokioIo::new(Batching::new(stream)), service)
         );
 
         tokio::select! {

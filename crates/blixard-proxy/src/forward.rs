@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{LOCATION, UPGRADE};
-use http::{Request, Response, StatusCode, request};
+use http::{HeaderValue, Request, Response, StatusCode, request};
 use http_body_util::{Either, Full};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use hyper::upgrade::OnUpgrade;
@@ -41,6 +41,8 @@ pub(crate) type ResponseBody = Either<Download, Full<Bytes>>;
 pub(crate) struct Client {
     pub(crate) proxy: Arc<Proxy>,
     pub(crate) address: IpAddr,
+    /// The same address, as each request needs it.
+    pub(crate) address_header: HeaderValue,
     pub(crate) slot: ConnectionSlot,
 }
 
@@ -137,7 +139,7 @@ async fn forward(
     headers::rewrite_request(
         &mut head,
         target,
-        client.address,
+        &client.address_header,
         protocol,
         upload.size_hint().exact(),
     )?;
@@ -188,10 +190,8 @@ async fn send(
     let mut backends = candidates(route);
 
     for _ in 0..ATTEMPTS_MAX {
-        let connecting = connect_to_any(&backends, proxy.limits.slow_connect, |backend| {
-            pooled_or_new(proxy, route, backend, idle_max)
-        });
-        let ((mut connection, was_pooled), active) = connecting.await?;
+        let ((mut connection, was_pooled), active) =
+            lease_any(proxy, route, &backends, idle_max).await?;
         let mut copy = None;
         if is_repeatable && was_pooled {
             copy = Some(copy_without_body(&request));
@@ -216,6 +216,25 @@ async fn send(
     Err(Failure::BadResponse)
 }
 
+/// Returns a connection to one of the backends, with true if it comes from a pool.
+async fn lease_any(
+    proxy: &Proxy,
+    route: &Route,
+    backends: &[Arc<Backend>],
+    idle_max: Duration,
+) -> Result<((BackendConnection, bool), ActiveRequest), Failure> {
+    if let Some(best) = backends.first()
+        && let Some(connection) = best.take_idle(idle_max)
+    {
+        return Ok(((connection, true), best.begin_request()));
+    }
+    // This future is large, and each request would carry it along.
+    let connecting = connect_to_any(backends, proxy.limits.slow_connect, |backend| {
+        pooled_or_new(proxy, route, backend, idle_max)
+    });
+    Box::pin(connecting).await
+}
+
 /// Returns a connection to a backend, with true if it comes from the pool.
 async fn pooled_or_new(
     proxy: &Proxy,
@@ -227,8 +246,7 @@ async fn pooled_or_new(
         return Ok((connection, true));
     }
     let (socket, slot) = proxy.connect(route, &backend, None).await?;
-    // The future of the handshake is large, and most requests do not need it.
-    let handshake = Box::pin(Sender::handshake(socket, route.domain.protocol));
+    let handshake = Sender::handshake(socket, route.domain.protocol);
     let sender = handshake.await.map_err(|_| Failure::BadResponse)?;
     Ok((BackendConnection { sender, slot }, false))
 }

@@ -1,7 +1,5 @@
 //! Checks the head of a request, and rewrites the heads of requests and responses for the next hop. It has no effects.
 
-use std::net::IpAddr;
-
 use http::header::{
     CONNECTION, CONTENT_LENGTH, COOKIE, EXPECT, HOST, TE, TRANSFER_ENCODING, UPGRADE,
 };
@@ -129,11 +127,11 @@ pub(crate) fn requested_upgrade(head: &request::Parts) -> Option<HeaderValue> {
     Some(protocols.clone())
 }
 
-/// Rewrites a client's request for a backend. `body_bytes` is `None` for a body of unknown length.
+/// Rewrites a client's request for a backend. `client` is its address, and `body_bytes` is `None` for a body of unknown length.
 pub(crate) fn rewrite_request(
     head: &mut request::Parts,
     target: Target,
-    client: IpAddr,
+    client: &HeaderValue,
     protocol: BackendProtocol,
     body_bytes: Option<u64>,
 ) -> Result<(), Failure> {
@@ -158,7 +156,7 @@ pub(crate) fn rewrite_request(
     }
     join_cookies(headers)?;
 
-    headers.insert(X_FORWARDED_FOR, value_of(&client.to_string())?);
+    headers.insert(X_FORWARDED_FOR, client.clone());
     headers.insert(X_FORWARDED_PROTO, HeaderValue::from_static("https"));
     headers.insert(X_FORWARDED_HOST, value_of(target.authority.as_str())?);
     target.write(head, protocol)
@@ -182,10 +180,11 @@ pub(crate) fn set_upgrade(headers: &mut HeaderMap, protocols: HeaderValue) {
 
 fn remove_hop_by_hop(headers: &mut HeaderMap) {
     let named = tokens(headers, CONNECTION).filter_map(|token| HeaderName::from_bytes(token).ok());
-    for name in Vec::from_iter(named) {
-        headers.remove(name);
-    }
-    for name in HOP_BY_HOP {
+    // Most messages have none of these, and comparing a few names is cheaper than nine lookups.
+    let listed = headers
+        .keys()
+        .filter(|name| HOP_BY_HOP.contains(&name.as_str()));
+    for name in Vec::from_iter(named.chain(listed.cloned())) {
         headers.remove(name);
     }
 }

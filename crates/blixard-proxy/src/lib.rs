@@ -16,6 +16,7 @@
 mod activity;
 mod backend;
 mod balance;
+mod batch;
 mod certificate;
 mod clients;
 mod connection;
