@@ -154,16 +154,21 @@ impl Servers {
     fn start_nginx(&self) -> Result<KillOnDrop> {
         let folder = self.site.cluster.dir().display();
         // Like Blixard and Caddy, nginx streams, reuses its connections, and describes the client to the backend.
+        // Large buffers speed up its downloads, and slow down its short responses.
         let headers = "proxy_set_header Host $host; proxy_set_header X-Forwarded-For $remote_addr;
             proxy_set_header X-Forwarded-Proto https; proxy_set_header X-Forwarded-Host $host;";
         let http = format!(
             "ssl_protocols TLSv1.2 TLSv1.3;
             ssl_certificate {folder}/{CERTIFICATE}; ssl_certificate_key {folder}/{KEY};
-            proxy_http_version 1.1; proxy_max_temp_file_size 0; proxy_buffers 8 16k;
+            proxy_http_version 1.1; proxy_max_temp_file_size 0;
             upstream pages {{ server {BACKEND_FOR_PEERS}:80; keepalive 256; keepalive_requests 100000000; }}
             server {{
                 listen {PEER_PORT} ssl http2 backlog=4096; server_name {PAGES};
-                location / {{ proxy_pass http://pages; proxy_set_header Connection ''; {headers} }}
+                proxy_set_header Connection ''; {headers}
+                location / {{ proxy_pass http://pages; }}
+                location /large {{
+                    proxy_pass http://pages; proxy_buffering off; proxy_buffer_size 128k; proxy_buffers 4 128k;
+                }}
             }}
             server {{
                 listen {PEER_PORT} ssl; server_name {SOCKETS};
