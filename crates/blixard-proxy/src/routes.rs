@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
 use parking_lot::{Mutex, RwLock};
-use rustls::ServerConfig;
 use rustls::server::ServerSessionMemoryCache;
 use rustls::sign::SingleCertAndKey;
+use rustls::{NamedGroup, ServerConfig};
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
@@ -132,8 +132,12 @@ impl Routes {
     fn tls_config(&self, certificate: &Certificate) -> Result<Arc<ServerConfig>, CertificateError> {
         let key = SingleCertAndKey::from(certificate::load(certificate)?);
         #[expect(deprecated, reason = "the successor of ring would be a second library")]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let mut config = ServerConfig::builder_with_provider(provider)
+        let mut provider = rustls::crypto::ring::default_provider();
+        // rustls would ask each client for a key on P-384. That costs a round trip, and triples the CPU time.
+        provider
+            .kx_groups
+            .retain(|group| group.name() != NamedGroup::secp384r1);
+        let mut config = ServerConfig::builder_with_provider(Arc::new(provider))
             .with_safe_default_protocol_versions()
             .expect("ring supports TLS 1.2 and 1.3")
             .with_no_client_auth()

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use rustls::version::{TLS12, TLS13};
-use rustls::{ClientConfig, ClientConnection};
+use rustls::{ClientConfig, ClientConnection, HandshakeKind};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::fixture::*;
@@ -29,6 +29,14 @@ async fn clients_with_tls_12_and_with_fragments_are_served() {
             .unwrap();
         assert_eq!(client.get(WIKI).await.0, 200);
     }
+}
+
+#[tokio::test]
+async fn the_first_key_of_a_browser_is_accepted_without_a_further_round_trip() {
+    let (fixture, _backend) = Fixture::with_backend(long_limits());
+    let client = fixture.http1(WIKI).await;
+    let kind = client.get_ref().1.handshake_kind();
+    assert_eq!(kind, Some(HandshakeKind::Full));
 }
 
 #[tokio::test]
