@@ -11,7 +11,6 @@ use blixard_lab::{Host, Lab};
 use xtask::process;
 
 use super::{OTHERS_CPU, PAGES};
-use crate::latency::Latency;
 use crate::site::Site;
 
 /// Makes wrk end with one line: the answered requests, the bytes, and the failed requests.
@@ -24,7 +23,6 @@ const OPENSSL_SETTINGS: &str = "openssl_conf = all\n[all]\nssl_conf = ssl\n[ssl]
     [tls]\nCiphersuites = TLS_AES_128_GCM_SHA256\nGroups = X25519:P-256\n";
 /// Blixard permits 256 connections of one client, and counts one until it has seen its end.
 const HANDSHAKES_AT_ONCE: u32 = 100;
-const PACED_CONNECTIONS: u32 = 10;
 
 pub(super) struct Clients {
     lab: Arc<Lab>,
@@ -131,25 +129,6 @@ impl Clients {
     /// Returns the MiB that were downloaded.
     pub(super) fn downloads(&self, port: u16, time: Duration) -> Result<f64> {
         Ok(self.totals(port, "/large", 4, time)?.bytes / f64::from(1 << 20))
-    }
-
-    /// Times requests at a fixed rate. HTTP/2 lets each begin when it is due, also while earlier ones are open.
-    pub(super) fn paced(&self, port: u16, per_second: u32, time: Duration) -> Result<Latency> {
-        let log = self.dir.join("times.tsv");
-        fs::write(&log, "").context("empty the log of h2load")?;
-        let flags = format!(
-            "-c {PACED_CONNECTIONS} -m 100 --rps {} --warm-up-time 1 -D {} --log-file times.tsv",
-            per_second / PACED_CONNECTIONS,
-            time.as_secs()
-        );
-        self.h2load(port, &flags)?;
-
-        let mut times = Vec::new();
-        for line in fs::read_to_string(&log)?.lines() {
-            let microseconds = line.split('\t').nth(2).context("read the log of h2load")?;
-            times.push(Duration::from_micros(microseconds.parse()?));
-        }
-        Latency::of(times)
     }
 }
 

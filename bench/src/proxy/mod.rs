@@ -5,7 +5,9 @@
 
 mod changes;
 mod clients;
+mod paced;
 mod servers;
+mod tls;
 mod websockets;
 
 use std::time::Duration;
@@ -20,13 +22,12 @@ use super::usage::Usage;
 use clients::Clients;
 use servers::{Kind, Proxy, Servers};
 
-const PROXY_CPU: &str = "0";
-const OTHERS_CPU: &str = "1";
+const PROXY_CPU: usize = 0;
+const OTHERS_CPU: usize = 1;
 /// Domain of the pages, and that of the WebSockets. One certificate has both.
 const PAGES: &str = "pages.bench.test";
 const SOCKETS: &str = "sockets.bench.test";
 const LOAD_TIME: Duration = Duration::from_secs(5);
-const PACED_REQUESTS_PER_S: u32 = 1000;
 const IDLE_MEMORY: &str = "memory when idle";
 
 /// A load that is as fast as the proxy and the clients allow.
@@ -154,12 +155,16 @@ fn measure_latency(
     clients: &Clients,
     results: &mut Results,
 ) -> Result<()> {
-    let what = format!("{PACED_REQUESTS_PER_S} requests a second");
+    let what = format!("{} requests a second", paced::REQUESTS_PER_S);
     for kind in Kind::ALL {
         request.interrupt.check()?;
         let proxy = servers.start_proxy(kind, clients)?;
         let mut rows = LatencyRows::of(&row(&what, kind));
-        rows.add(clients.paced(proxy.port, PACED_REQUESTS_PER_S, request.paced_time)?)?;
+        rows.add(paced::measure(
+            &servers.site,
+            proxy.port,
+            request.paced_time,
+        )?)?;
         results.all.extend(rows.into_rows());
     }
 

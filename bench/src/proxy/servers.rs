@@ -20,6 +20,8 @@ use crate::site::{End, Site};
 pub(super) const CONTROL_SOCKET: &str = "proxy/control.sock";
 pub(super) const HTTPS_PORT: u16 = 443;
 pub(super) const CERTIFICATE: &str = "bench.crt";
+/// Last bytes of the backend's page of 1 KiB.
+pub(super) const PAGE_END: &str = "x.";
 const KEY: &str = "bench.key";
 const PEER_PORT: u16 = 8443;
 const LARGE_BYTES: usize = 4 << 20;
@@ -80,7 +82,7 @@ impl Servers {
 
         // The proxy inherits the processor of its node, and starts as many threads as it has processors.
         let mut taskset = Command::new("taskset");
-        taskset.args(["--all-tasks", "--cpu-list", "--pid", PROXY_CPU]);
+        taskset.args(["--all-tasks", "--cpu-list", "--pid", &PROXY_CPU.to_string()]);
         process::output(taskset.arg(site.cluster.pid(1)?.to_string()))?;
         upload_new_certificate(&site)?;
         for (name, port) in [(PAGES, 80), (SOCKETS, websockets::PORT)] {
@@ -202,9 +204,11 @@ fn installed_or_from_conda_forge(program: &str) -> Result<PathBuf> {
 }
 
 /// Returns a command that runs a program on one processor of a host, in the cluster's folder.
-fn pinned(site: &Site, host: Host, processor: &str, program: &Path) -> Command {
+fn pinned(site: &Site, host: Host, processor: usize, program: &Path) -> Command {
     let mut command = site.lab.command(host, "taskset".as_ref());
-    command.args(["--cpu-list", processor]).arg(program);
+    command
+        .args(["--cpu-list", &processor.to_string()])
+        .arg(program);
     command.current_dir(site.cluster.dir());
     command
 }
@@ -243,10 +247,10 @@ fn start_backend(site: &Site, nginx: &Path, host: Host) -> Result<KillOnDrop> {
     let http = format!(
         "server {{
             listen 80 backlog=4096; root {}; sendfile on;
-            location = / {{ return 200 {}; }}
+            location = / {{ return 200 {}{PAGE_END}; }}
         }}",
         dir.display(),
-        "x".repeat(1024)
+        "x".repeat(1024 - PAGE_END.len())
     );
     spawn_nginx(pinned(site, host, OTHERS_CPU, nginx), dir, "backend", &http)
 }

@@ -1,19 +1,15 @@
 //! Opens many WebSockets through a proxy, and is their server too. Each carries one message in both directions.
 
-use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
-use std::sync::Arc;
-use std::time::Duration;
+use std::io::Write;
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use rustls::pki_types::CertificateDer;
-use rustls::pki_types::pem::PemObject;
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
-use socket2::{Domain, SockRef, Socket, Type};
+use socket2::SockRef;
 
 use super::SOCKETS;
-use super::servers::{CERTIFICATE, Servers};
+use super::servers::Servers;
+use super::tls::{Connector, TIMEOUT, TlsStream, read_until};
 
 pub(super) const PORT: u16 = 81;
 const COUNT: usize = 10_000;
@@ -21,7 +17,6 @@ const COUNT: usize = 10_000;
 const CONNECTIONS_PER_ADDRESS: usize = 250;
 /// Last byte of the first of the client's further addresses. The hosts of the lab have lower ones.
 const FIRST_SOURCE: usize = 100;
-const TIMEOUT: Duration = Duration::from_secs(10);
 const UPGRADE: &str = "Connection: Upgrade\r\nUpgrade: websocket\r\n";
 /// Frames with the text "hi". That of a client has a mask, here of zeros.
 const CLIENT_FRAME: &[u8] = b"\x81\x82\0\0\0\0hi";
@@ -38,7 +33,6 @@ pub(super) fn count_within_file_limit() -> Result<usize> {
 /// Returns the sockets of both ends.
 pub(super) fn open(servers: &Servers, port: u16, count: usize) -> Result<Vec<TcpStream>> {
     let site = &servers.site;
-    let proxy = SocketAddr::from((site.host(0)?.address, port));
     let client = site.host(1)?;
     let [first, second, third, _] = client.address.octets();
     let mut sources = Vec::new();
@@ -53,49 +47,21 @@ pub(super) fn open(servers: &Servers, port: u16, count: usize) -> Result<Vec<Tcp
         TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT))
     })??;
     SockRef::from(&listener).set_read_timeout(Some(TIMEOUT))?;
-    let tls = trusting(CertificateDer::from_pem_file(
-        site.cluster.dir().join(CERTIFICATE),
-    )?)?;
+    let connector = Connector::new(site, SOCKETS, port)?;
 
     site.lab.on(client.host, || {
         let mut sockets = Vec::new();
         for index in 0..count {
             let source = sources[index / CONNECTIONS_PER_ADDRESS];
-            let session = ClientConnection::new(tls.clone(), SOCKETS.try_into()?)?;
-            let client = StreamOwned::new(session, connect(source, proxy)?);
-            let ends = upgrade(client, &listener);
+            let ends = upgrade(connector.connect(source)?, &listener);
             sockets.extend(ends.with_context(|| format!("open WebSocket {index}"))?);
         }
         Ok(sockets)
     })?
 }
 
-fn trusting(certificate: CertificateDer<'static>) -> Result<Arc<ClientConfig>> {
-    let mut roots = RootCertStore::empty();
-    roots.add(certificate)?;
-    #[expect(deprecated, reason = "the product uses ring too")]
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let config = ClientConfig::builder_with_provider(provider)
-        .with_safe_default_protocol_versions()?
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    Ok(Arc::new(config))
-}
-
-fn connect(source: Ipv4Addr, proxy: SocketAddr) -> Result<TcpStream> {
-    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
-    socket.bind(&SocketAddr::from((source, 0)).into())?;
-    socket.connect_timeout(&proxy.into(), TIMEOUT)?;
-    socket.set_tcp_nodelay(true)?;
-    socket.set_read_timeout(Some(TIMEOUT))?;
-    Ok(socket.into())
-}
-
 /// Takes both ends of a connection through the upgrade and one message each.
-fn upgrade(
-    mut client: StreamOwned<ClientConnection, TcpStream>,
-    listener: &TcpListener,
-) -> Result<[TcpStream; 2]> {
+fn upgrade(mut client: TlsStream, listener: &TcpListener) -> Result<[TcpStream; 2]> {
     let request = format!("GET / HTTP/1.1\r\nHost: {SOCKETS}\r\n{UPGRADE}\r\n");
     client.write_all(request.as_bytes())?;
     client.flush()?;
@@ -111,15 +77,4 @@ fn upgrade(
     server.write_all(SERVER_FRAME)?;
     read_until(&mut client, SERVER_FRAME)?;
     Ok([client.sock, server])
-}
-
-fn read_until(stream: &mut impl Read, end: &[u8]) -> Result<()> {
-    let mut received = Vec::new();
-    while !received.ends_with(end) {
-        let mut chunk = [0; 1024];
-        let length = stream.read(&mut chunk)?;
-        ensure!(length > 0, "the proxy has closed the connection");
-        received.extend(&chunk[..length]);
-    }
-    Ok(())
 }
