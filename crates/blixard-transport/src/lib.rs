@@ -22,6 +22,7 @@ pub mod hop;
 mod host_addresses;
 pub mod http;
 mod identity;
+mod key_exchange;
 mod lenient_send;
 mod mapping;
 mod neighbours;
@@ -155,14 +156,8 @@ impl Transport {
         let relays = Relays::open(config.uses_relays).await?;
         let mut net_report = NetReportConfig::default();
         net_report.captive_portal_check = false;
-        // `serving.rs` chooses the threads and the settings of a connection by the protocol's name in its first packet.
-        #[expect(
-            deprecated,
-            reason = "a post-quantum key does not fit into that packet"
-        )]
-        let crypto = rustls::crypto::ring::default_provider();
         let mut builder = Endpoint::builder(presets::Minimal)
-            .crypto_provider(Arc::new(crypto))
+            .crypto_provider(key_exchange::provider())
             .secret_key(config.key.inner().clone())
             .clear_ip_transports()
             // `mapping.rs` asks routers for a port instead.

@@ -125,7 +125,7 @@ impl Certificate {
             chain.display(),
             key.display()
         );
-        let provider = iroh_relay::tls::default_provider();
+        let provider = crate::key_exchange::provider();
         let resolver =
             reloading_resolver(&provider, chain, key, DEFAULT_CERT_RELOAD_INTERVAL).await;
         let resolver = resolver
