@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use blixard_hypervisor::router::PROXY_SOCKET;
 use blixard_proxy::{Certificate, Domain, Setup, Status, Supervisor};
 use libtest_mimic::{Arguments, Trial};
-use nix::sched::{CloneFlags, unshare};
+use nix::sched::{CloneFlags, CpuSet, sched_getcpu, sched_setaffinity, unshare};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
@@ -44,6 +44,7 @@ fn main() -> ExitCode {
         the_proxy_serves_without_privileges_and_outlives_its_node,
         a_killed_proxy_is_started_again,
         an_upgrade_fails_no_request,
+        an_upgrade_fails_no_request_on_one_cpu,
         the_old_proxy_stays_if_the_new_one_fails,
         a_proxy_whose_socket_was_replaced_stops_accepting,
         without_domains_the_ports_are_free_at_once,
@@ -338,6 +339,15 @@ fn an_upgrade_fails_no_request(host: &Host) {
     drop(websocket);
     eventually(|| has_ended(first));
     assert_eq!(host.get(), 204);
+}
+
+/// There the proxy has another scheduler.
+fn an_upgrade_fails_no_request_on_one_cpu(host: &Host) {
+    let mut cpus = CpuSet::new();
+    cpus.set(sched_getcpu().unwrap()).unwrap();
+    // The proxies inherit the CPUs of this thread.
+    sched_setaffinity(Pid::from_raw(0), &cpus).unwrap();
+    an_upgrade_fails_no_request(host);
 }
 
 fn the_old_proxy_stays_if_the_new_one_fails(host: &Host) {
