@@ -21,8 +21,8 @@ end";
 /// Each proxy would otherwise choose another cipher.
 const OPENSSL_SETTINGS: &str = "openssl_conf = all\n[all]\nssl_conf = ssl\n[ssl]\nsystem_default = tls\n\
     [tls]\nCiphersuites = TLS_AES_128_GCM_SHA256\nGroups = X25519:P-256\n";
-/// Blixard permits 256 connections of one client, and counts one until it has seen its end.
-const HANDSHAKES_AT_ONCE: u32 = 100;
+/// With a duration in place of a number, h2load never ends if the server closes each connection.
+const HANDSHAKES_PER_RUN: u32 = 1000;
 
 pub(super) struct Clients {
     lab: Arc<Lab>,
@@ -118,7 +118,7 @@ impl Clients {
     /// Makes one request on each connection. wrk would resume its sessions, which skips the signature.
     pub(super) fn handshakes(&self, port: u16, time: Duration) -> Result<f64> {
         let begun = Instant::now();
-        let flags = format!("--h1 -c {HANDSHAKES_AT_ONCE} -n {HANDSHAKES_AT_ONCE}");
+        let flags = format!("--h1 -c 32 -n {HANDSHAKES_PER_RUN} -H 'Connection: close'");
         let mut handshakes = 0.0;
         while begun.elapsed() < time {
             handshakes += self.h2load(port, &flags)?;
