@@ -270,7 +270,8 @@ macro_rules! encoded_as_text {
 }
 
 encoded_as_text! {
-    DomainName: "^[A-Za-z0-9.-]+$",
+    // The last label has more than digits. Without a lookahead, which few tools know, its length is not limited.
+    DomainName: r"^([A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?\.)+[0-9]*([A-Za-z]|[0-9]-+[A-Za-z0-9])(-*[A-Za-z0-9])*\.?$",
     DomainRoute: "^[A-Za-z0-9.-]+(:[0-9]{1,5})?(/http|/h2c|/tls)?@.+$",
     DomainGrant: "^[A-Za-z0-9.-]+@.+$",
 }
