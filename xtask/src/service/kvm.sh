@@ -54,6 +54,13 @@ END
     must apparmor_parser -r /etc/apparmor.d/restricted /etc/apparmor.d/usr.bin.swtpm
 }
 
+# Linux rewrites its scheduler when the first VM begins, and when the last one ends. Under emulation, another processor
+# sometimes runs the half-written code, and the kernel panics. With this VM, that happens once and not for each probe.
+hold_an_empty_vm() {
+    python3 -S -c 'import fcntl, os, signal; KVM_CREATE_VM = 0xAE01
+fcntl.ioctl(os.open("/dev/kvm", os.O_RDWR), KVM_CREATE_VM); signal.pause()' &
+}
+
 install_the_service() {
     step "the package brings the profiles for the router and the TPM"
     restrict_like_ubuntu
@@ -65,6 +72,7 @@ install_the_service() {
     must modprobe --remove kvm_amd
     must systemctl --quiet enable --now blixard
     eventually prints ', KVM' cluster status
+    hold_an_empty_vm
     blixard doctor >output || true
     said 'KVM runs guests'
     must_not grep 'has no TPM\|cannot run the router' output
