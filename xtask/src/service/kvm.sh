@@ -126,7 +126,7 @@ run_a_container() {
         --cmdline "$(cat container/cmdline)"
     run blixard volume create data --size 64M
     workload='trap "echo got its signal; exit" TERM; until [ -e /end ]; do sleep 1; done; cat /data/note; exit 3'
-    run blixard vm create web --image app --memory 256M --node 1 --restart never --volume data:/data -- \
+    run blixard vm create web --image app --memory 256M --disk 512M --node 1 --restart never --volume data:/data -- \
         /.blixard/bin/sh -c "$workload"
     in_guest 'echo kept >/data/note; cat /proc/sys/kernel/random/boot_id'
     boot=$(tail -n 1 output)
