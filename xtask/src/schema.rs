@@ -17,7 +17,7 @@ use std::process::{Command, Stdio};
 
 /// Seed of the requests, so that a failure can be repeated.
 const SEED: &str = "20260114";
-/// Number of generated requests of each kind per operation. All operations together take about a minute.
+/// Number of generated requests of each kind per operation.
 const EXAMPLES: &str = "25";
 /// Capacity in the nodes' configuration, so that the requested vms fit on any host.
 const CAPACITY: [(&str, &str); 3] = [

@@ -88,6 +88,9 @@ fn delete(state: &mut State, name: &DomainName) -> Checked {
 }
 
 fn renew(state: &mut State, name: &DomainName) -> Checked {
+    if !state.domain_names().contains(name) {
+        return Err(DomainRefusal::NotFound { name: name.clone() }.into());
+    }
     if !state.terminated_domains().contains(name) {
         return Err(DomainRefusal::NeedsNoCertificate { name: name.clone() }.into());
     }

@@ -293,6 +293,19 @@ fn refusals_back_off_and_no_user_shortens_a_rate_limit() {
 }
 
 #[test]
+fn a_renewal_tells_an_unknown_name_from_one_without_a_vm() {
+    let mut state = with_wiki();
+    let name = "shop.example.org";
+    let renew = || Change::Domain(name.parse().unwrap(), DomainChange::Renew);
+    let refusal = apply(&mut state, renew()).unwrap_err().to_string();
+    assert!(refusal.starts_with("there is no domain shop."), "{refusal}");
+
+    apply(&mut state, upload(name)).unwrap();
+    let refusal = apply(&mut state, renew()).unwrap_err().to_string();
+    assert!(refusal.starts_with("no VM needs"), "{refusal}");
+}
+
+#[test]
 fn no_user_causes_more_than_four_orders_of_a_name_in_an_hour() {
     let mut state = with_wiki();
     for minute in 0..4 {
