@@ -40,8 +40,10 @@ fn a_connection_lasts_while_all_hosts_are_drained_and_restarted() {
         cluster.spawn(node);
         cluster.wait_complete();
         cluster.line(&format!("cluster uncordon {node}")).succeeds();
+        // Without an echo, the output tells a lost path from a stuck connection.
         let echo = format!(
-            "echo w{node} 1<>/tmp/in; until grep -xe w{node} -e cut /tmp/out; do sleep 0.1; done"
+            "echo w{node} 1<>/tmp/in; end=$(($(date +%s) + 120)); until grep -xe w{node} -e cut /tmp/out; do sleep 0.1; \
+             [ $(date +%s) -lt $end ] || {{ ping -c 3 web; cat /proc/net/tcp /proc/net/arp /proc/net/dev; break; }}; done"
         );
         assert_eq!(
             Guest::attach(&cluster, "client").run(&echo),
