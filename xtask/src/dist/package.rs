@@ -271,6 +271,10 @@ fn write_files(
     tree.put("usr/share/doc/blixard/copyright", copyright, 0o644)?;
     tree.put("usr/share/doc/blixard/README.md", read("README.md")?, 0o644)?;
     for folder in MANUAL_FOLDERS {
+        // Earlier releases have only the first folder.
+        if !source.join(folder).is_dir() {
+            continue;
+        }
         for file in fs::read_dir(source.join(folder))? {
             let file = file?;
             let name = file.file_name().to_string_lossy().into_owned();
