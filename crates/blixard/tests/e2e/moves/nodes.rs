@@ -47,7 +47,10 @@ fn a_connection_lasts_while_all_hosts_are_drained_and_restarted() {
         );
         assert_eq!(
             Guest::attach(&cluster, "client").run(&echo),
-            format!("w{node}")
+            format!("w{node}"),
+            "{}{}",
+            cluster.line("vm list").stdout,
+            cluster.line("events").stdout
         );
     }
 }
