@@ -14,9 +14,10 @@ const DEEP_ROUNDS: &str = "100";
 const SERIES_ADVICE: &str = "the output of the test shows its seed and each round";
 const PROPERTY_ADVICE: &str = "the output of the test shows the smallest input that fails";
 const QEMU_ADVICE: &str = "put target/STEP first on the PATH, and run the test alone";
-/// Tests for other versions of QEMU. A lazy boot needs 7.0.
+/// Tests for other versions of QEMU.
 const CONTRACT: &str = "(binary(contract) and not test(/^(fake|qemu_7_2)::/))";
-const LAZY_BOOT: &str = "test(/lazy|whole_base/)";
+/// A lazy boot needs 7.0, and a stream 6.2.
+const AFTER_5_2: &str = "test(/lazy|whole_base|a_stream_has_/)";
 const COPIES_OF_DISKS: &str =
     "(binary(e2e) and test(/^(points|attachments|replicas|moves|failover|pools)::/))";
 const POOL_KILLS: &str = "(binary(e2e) and test(/^pools::no_kill/))";
@@ -161,7 +162,7 @@ pub(super) const CHECKS: &[Step] = &[
                 inputs,
                 Qemu::V5_2,
                 &format!(
-                    "({CONTRACT} and not {LAZY_BOOT}) or {POOL_KILLS} or {CONTAINERS} or {LOSSLESS_BUSES}"
+                    "({CONTRACT} and not {AFTER_5_2}) or {POOL_KILLS} or {CONTAINERS} or {LOSSLESS_BUSES}"
                 ),
             )
         },

@@ -7,6 +7,10 @@
 //!
 //! The node `raw` is needed. Without it, a write with FUA directly after a flush causes no flush in the log, and so would
 //! not wait for the replica. `log_probe.rs` checks that on each host.
+//!
+//! The job of a point has a filter of its own above `qcow2`, which drops each discard and reports success. The log would
+//! still have that discard, and the replica would get zeros that the disk lacks. So while a point is being read, a
+//! further node `raw` at the top drops the discards before the log sees them.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -30,6 +34,8 @@ use crate::write_log::{LogRequest, LogResponse, OpenStream, read_line, write_lin
 
 /// Beginning of the name of the top node of a filter. The name of its disk's node follows.
 const LOGGED_PREFIX: &str = "logged-";
+/// The same for the node above a filter that drops discards.
+const NO_DISCARD_PREFIX: &str = "no-discard-";
 /// Name under which QEMU gets its connection to the guard.
 const LOG_FD: &str = "write-log";
 
@@ -66,11 +72,17 @@ pub(super) fn logged_name(node: &str) -> String {
     format!("{LOGGED_PREFIX}{node}")
 }
 
-/// Returns the node through which the guest reaches a disk: its filter if it has one, and otherwise `node` itself.
+fn no_discard_name(node: &str) -> String {
+    format!("{NO_DISCARD_PREFIX}{node}")
+}
+
+/// Returns the node through which the guest reaches a disk: the top of its filter if it has one, and otherwise `node`
+/// itself.
 pub(super) fn top_node(monitor: &mut Session, node: String) -> io::Result<String> {
-    let logged = logged_name(&node);
-    if device_of(monitor, &logged)?.is_some() {
-        return Ok(logged);
+    for top in [logged_name(&node), no_discard_name(&node)] {
+        if device_of(monitor, &top)?.is_some() {
+            return Ok(top);
+        }
     }
     Ok(node)
 }
@@ -138,6 +150,48 @@ fn insert_filter(
     Ok(())
 }
 
+/// Keeps the guest's discards from the filter of a disk, if the disk has one. A job may use the disk only afterwards.
+pub(super) fn stop_discards(monitor: &mut Session, node: &str) -> io::Result<()> {
+    let logged = logged_name(node);
+    let Some(device) = device_of(monitor, &logged)? else {
+        return Ok(());
+    };
+    let top = no_discard_name(node);
+    // An interrupted call may have left the node without a device.
+    running::delete_node(monitor, &top)?;
+
+    monitor.execute(&AddLogFilter {
+        driver: "raw",
+        node_name: top.clone(),
+        discard: "ignore",
+        file: json!(logged),
+    })?;
+    set_drive(monitor, device, &top)
+}
+
+/// Lets the guest's discards reach all filters again. No job may use a disk.
+pub(super) fn resume_discards(monitor: &mut Session) -> io::Result<()> {
+    remove_top_nodes(monitor, NO_DISCARD_PREFIX, logged_name)
+}
+
+/// Removes each node whose name is a prefix and the name of a disk's node. Its device gets the node that `below` names.
+fn remove_top_nodes(
+    monitor: &mut Session,
+    prefix: &str,
+    below: fn(&str) -> String,
+) -> io::Result<()> {
+    for NamedNode { node_name, .. } in monitor.execute(&QueryNamedBlockNodes { flat: true })? {
+        let Some(disk_node) = node_name.strip_prefix(prefix) else {
+            continue;
+        };
+        if let Some(device) = device_of(monitor, &node_name)? {
+            set_drive(monitor, device, &below(disk_node))?;
+        }
+        running::delete_node(monitor, &node_name)?;
+    }
+    Ok(())
+}
+
 /// Removes all filters. No job may use a disk. Fails while the guard has a stream, whose flushes must keep waiting.
 pub(super) fn remove_filters(folder: &Folder) -> Result<(), GuestError> {
     let status = match ask_guard(folder, &LogRequest::Status) {
@@ -150,16 +204,11 @@ pub(super) fn remove_filters(folder: &Folder) -> Result<(), GuestError> {
     }
 
     let mut monitor = monitor(folder)?;
-    for NamedNode { node_name, .. } in monitor.execute(&QueryNamedBlockNodes { flat: true })? {
-        let Some(below) = node_name.strip_prefix(LOGGED_PREFIX) else {
-            continue;
-        };
-        if let Some(device) = device_of(&mut monitor, &node_name)? {
-            set_drive(&mut monitor, device, below)?;
-        }
-        running::delete_node(&mut monitor, &node_name)?;
-    }
-    Ok(())
+    Ok(remove_top_nodes(
+        &mut monitor,
+        LOGGED_PREFIX,
+        str::to_owned,
+    )?)
 }
 
 impl QemuDriver {

@@ -18,6 +18,7 @@ mod points;
 mod qemu;
 mod released;
 mod served;
+mod streams;
 mod suite;
 
 use std::process::ExitCode;
@@ -54,6 +55,7 @@ fn main() -> ExitCode {
         .chain(lazy::cases())
         .chain(live::cases())
         .chain(points::cases())
+        .chain(streams::cases())
         .chain(served::cases())
         .chain(released::cases());
     let trials = cases.map(|(name, case)| {

@@ -123,7 +123,7 @@ fn disk_of(pieces: &[Piece], image: &[u8]) -> Vec<u8> {
 }
 
 /// Reads a point, and calls `meanwhile` before its first piece.
-fn read(
+pub(crate) fn read(
     driver: &dyn VmDriver,
     launch: &Launch,
     meanwhile: impl FnOnce(),
@@ -138,7 +138,7 @@ fn read(
     (pieces, activity.unwrap())
 }
 
-fn read_by_qemu_img(disk: &Path) -> Vec<u8> {
+pub(crate) fn read_by_qemu_img(disk: &Path) -> Vec<u8> {
     assert!(
         Command::new("qemu-img")
             .args(["check", "-q"])

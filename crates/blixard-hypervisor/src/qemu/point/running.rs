@@ -16,6 +16,7 @@ use std::time::Duration;
 use super::super::argv::{IO_THREAD, VARIABLES_NODE};
 use super::super::machine::{Machine, PluggedVolume};
 use super::super::nodes::DiskNode;
+use super::super::write_log;
 use super::{Sink, Source, WriteWatches, bitmaps, export, firmware_in_file, firmware_piece};
 use crate::driver::GuestError;
 use crate::folder::{DISK_FILE, FROZEN_FILE, Folder, MEMORY_FILE, POINT_FILE, POINT_SOCKET};
@@ -108,6 +109,7 @@ pub(in crate::qemu) fn end_all(folder: &Folder) -> Result<(), GuestError> {
     let _ = monitor(folder)?.execute(&NbdServerStop {});
     let _ = fs::remove_file(folder.path().join(POINT_SOCKET));
     end_slots(folder, &Vec::from_iter(0..POINT_SLOTS))?;
+    write_log::resume_discards(&mut monitor(folder)?)?;
     // If the mark remains, the next point repeats these steps.
     let _ = fs::remove_file(folder.path().join(POINT_FILE));
     Ok(())
@@ -311,6 +313,9 @@ fn keep(
 ) -> Result<KeptPoint, GuestError> {
     check_io_thread(folder)?;
     File::create(folder.path().join(POINT_FILE))?;
+    for source in &sources {
+        write_log::stop_discards(&mut monitor(folder)?, &source.node)?;
+    }
     let mut actions = bitmaps::plan(
         &mut monitor(folder)?,
         &mut sources,
