@@ -95,6 +95,7 @@ resource "blixard_project" "lab" {
   targets  = ["vault"]
   pools    = [blixard_pool.fast.name]
   ports    = ["9000-9099", "8000"]
+  domains  = ["lab.example.org@all"]
   outbound = "none"
 }
 resource "blixard_grant" "ada" {
@@ -141,7 +142,7 @@ resource "blixard_vm" "full" {
   memory      = "2048M"
   disks       = [{ size = "1.5G" }]
   network_cards = [
-    { network = "private", publish = ["8443:443", "8053:53/udp"], isolate = true, allow = ["tier=app:5432"], outbound = "internet", model = "e1000e" },
+    { network = "private", publish = ["8443:443", "8053:53/udp"], isolate = true, allow = ["tier=app:5432"], outbound = "internet", model = "e1000e", domains = ["Wiki.example.org@2"] },
     { network = blixard_network.office.name, ip = "192.168.20.5/24", gateway = "192.168.20.1", mac = "52:54:00:12:34:56" },
   ]
   firmware = "uefi"
