@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use super::{parent_of, sync_folder, unavailable};
+use super::{parent_of, sync_folder, unavailable, unless_missing};
 
 /// File that shows whether a pool takes writes.
 const TEST_FILE: &str = "write-test";
@@ -49,7 +49,8 @@ pub fn test_pool(folder: &Path) -> io::Result<()> {
         file.write_all(b"test")?;
         file.sync_data()
     });
-    match written.and(fs::remove_file(&path)) {
+    // `pool add` and the node's regular test may run at once, and each removes the file.
+    match written.and(unless_missing(fs::remove_file(&path))) {
         Err(error)
             if matches!(
                 error.kind(),
@@ -62,7 +63,7 @@ pub fn test_pool(folder: &Path) -> io::Result<()> {
             "write to {}: {error}",
             folder.display()
         ))),
-        Ok(()) => Ok(()),
+        Ok(_) => Ok(()),
     }
 }
 
@@ -165,6 +166,20 @@ fn is_mounted(point: &Path, mounted: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_pool_passes_two_tests_at_once_and_a_missing_one_fails() -> io::Result<()> {
+        let folder = tempfile::tempdir()?;
+        let test_often = || (0..100).try_for_each(|_| test_pool(folder.path()));
+        std::thread::scope(|scope| {
+            let other = scope.spawn(test_often);
+            test_often().and(other.join().expect("a test does not panic"))
+        })?;
+
+        assert_eq!(fs::read_dir(folder.path())?.count(), 0);
+        assert!(test_pool(&folder.path().join("missing")).is_err());
+        Ok(())
+    }
 
     #[test]
     fn a_listed_file_system_above_a_pool_must_be_mounted() {
