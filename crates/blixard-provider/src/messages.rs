@@ -8,6 +8,7 @@ pub(crate) const SEVERITY_ERROR: i32 = 1;
 pub(crate) const SEVERITY_WARNING: i32 = 2;
 pub(crate) const NESTING_SINGLE: i32 = 1;
 pub(crate) const NESTING_LIST: i32 = 2;
+pub(crate) const NESTING_MAP: i32 = 4;
 
 /// Value of a whole resource.
 #[derive(Clone, PartialEq, Message)]

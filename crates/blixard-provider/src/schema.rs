@@ -54,6 +54,8 @@ pub enum Shape {
     Object(Vec<Attribute>),
     /// A list of objects.
     Objects(Vec<Attribute>),
+    /// A map from texts to objects.
+    ObjectMap(Vec<Attribute>),
 }
 
 /// Returns the part of a JSON schema that describes the values other than null.
@@ -79,20 +81,23 @@ impl Shape {
             Some("object") if schema["properties"].is_object() => {
                 Self::Object(Attribute::all_of(schema))
             }
-            Some("object") => Self::Plain(json!(["map", "string"])),
+            Some("object") => match Self::of(&schema["additionalProperties"]) {
+                Self::Plain(item) => Self::Plain(json!(["map", item])),
+                objects => Self::ObjectMap(objects.attributes().to_vec()),
+            },
             Some("array") => match Self::of(&schema["items"]) {
                 Self::Plain(item) => Self::Plain(json!(["list", item])),
-                Self::Object(attributes) | Self::Objects(attributes) => Self::Objects(attributes),
+                objects => Self::Objects(objects.attributes().to_vec()),
             },
             _ => Self::Plain("string".into()),
         }
     }
 
-    /// Returns the attributes of an object, or of each object of a list.
+    /// Returns the attributes of an object, or of each object of a list or a map.
     pub fn attributes(&self) -> &[Attribute] {
         match self {
             Self::Plain(_) => &[],
-            Self::Object(attributes) | Self::Objects(attributes) => attributes,
+            Self::Object(inner) | Self::Objects(inner) | Self::ObjectMap(inner) => inner,
         }
     }
 }
@@ -126,7 +131,9 @@ impl Attribute {
     /// Changes this attribute, and all within it.
     pub fn change_all(&mut self, change: &impl Fn(&mut Self)) {
         change(self);
-        if let Shape::Object(inner) | Shape::Objects(inner) = &mut self.shape {
+        if let Shape::Object(inner) | Shape::Objects(inner) | Shape::ObjectMap(inner) =
+            &mut self.shape
+        {
             inner
                 .iter_mut()
                 .for_each(|attribute| attribute.change_all(change));
@@ -142,6 +149,7 @@ impl Attribute {
             Shape::Plain(plain) => (plain.to_string().into_bytes(), None),
             Shape::Object(_) => (Vec::new(), Some(nested(messages::NESTING_SINGLE))),
             Shape::Objects(_) => (Vec::new(), Some(nested(messages::NESTING_LIST))),
+            Shape::ObjectMap(_) => (Vec::new(), Some(nested(messages::NESTING_MAP))),
         };
         messages::Attribute {
             name: self.name.clone(),
@@ -180,6 +188,12 @@ impl Value {
                         .map(|element| element.with_attributes(inner, missing))
                         .collect(),
                 ),
+                (Shape::ObjectMap(inner), Self::Map(mut entries)) => {
+                    for entry in entries.values_mut() {
+                        *entry = entry.with_attributes(inner, missing);
+                    }
+                    Self::Map(entries)
+                }
                 (_, value) => value,
             };
             (attribute.name.clone(), value)

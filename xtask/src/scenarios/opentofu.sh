@@ -73,6 +73,28 @@ resource "blixard_vm" "boxed" {
     workdir    = "/srv"
     user       = "70:71"
     mounts     = { (blixard_volume.rows.name) = "/data" }
+
+    shares = {
+      "/media"  = { source = "//192.168.20.9/media", options = "username=ada,password=old-secret" }
+      "/photos" = { source = "192.168.20.9:/photos" }
+    }
+    read_only    = ["/media"]
+    tmpfs        = ["/tmp"]
+    hostname     = "box"
+    hosts        = { nas = "192.168.20.9" }
+    sysctls      = { "net.ipv4.ip_forward" = "1" }
+    init         = true
+    privileged   = true
+    stop_signal  = "SIGINT"
+    stop_timeout = "60s"
+    health_check = {
+      command        = ["/bin/check"]
+      interval       = "60s"
+      timeout        = "5s"
+      retries        = 2
+      start_period   = "2m"
+      start_interval = "1s"
+    }
   }
 }
 END
@@ -80,6 +102,9 @@ apply
 edit first-secret new-secret
 apply
 blixard export | grep -q new-secret
+edit '"/photos" = ' '"/pictures" = '
+apply
+same "$(blixard export | grep -o '/p[a-z]*:$')" /pictures:
 destroy
 blixard image delete boxed
 
@@ -155,6 +180,8 @@ resource "blixard_vm" "full" {
     files     = ["/etc/motd=doc:config/motd"]
     login     = false
     enabled   = true
+
+    inline_files = { "/etc/app.conf" = "token=old-secret" }
   }
   placement        = { node = 2, require = { rack = "a" }, anti_affinity = "front", strategy = "pack" }
   restart          = "on-failure:3"
@@ -226,7 +253,8 @@ grep -o '[a-z_]*\\":' vm.json | tr -d '\\":' | sort -u >attributes
 grep -qx disk_iops attributes
 # shellcheck disable=SC2013 # Each line is one word.
 for attribute in $(grep -vxE 'id|revision|full_name|address|phase|timeouts' attributes); do
-    grep -q "\b$attribute *=" all/main.tf container/main.tf || { echo "no VM has $attribute" >&2; exit 1; }
+    # The key of a map looks like an attribute too, and may be quoted.
+    grep -q "\b$attribute\"\? *=" all/main.tf container/main.tf || { echo "no VM has $attribute" >&2; exit 1; }
 done
 
 step "after an import of each resource, the plan changes only the origin of the image"

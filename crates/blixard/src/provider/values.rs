@@ -11,10 +11,7 @@ pub(super) fn merge(attributes: &[Attribute], config: &Value, others: &Value) ->
         return config.clone();
     };
     let field = |attribute: &Attribute| {
-        let other = match others {
-            Value::Unknown => others,
-            _ => others.get(&attribute.name),
-        };
+        let other = part_of(others, &attribute.name);
         let value = match (&attribute.shape, config.get(&attribute.name)) {
             (_, Value::Null) => other.clone(),
             (Shape::Object(inner), value) => merge(inner, value, other),
@@ -29,11 +26,26 @@ pub(super) fn merge(attributes: &[Attribute], config: &Value, others: &Value) ->
                     .map(|(index, it)| merge(inner, it, other_at(index)));
                 Value::List(merged.collect())
             }
+            (Shape::ObjectMap(inner), Value::Map(entries)) => {
+                let mut merged = entries.clone();
+                for (key, entry) in &mut merged {
+                    *entry = merge(inner, entry, part_of(other, key));
+                }
+                Value::Map(merged)
+            }
             (_, value) => value.clone(),
         };
         (attribute.name.clone(), value)
     };
     Value::Map(attributes.iter().map(field).collect())
+}
+
+/// Returns an attribute of an object, or an entry of a map. Each part of an unknown value is unknown.
+fn part_of<'a>(value: &'a Value, name: &str) -> &'a Value {
+    match value {
+        Value::Unknown => value,
+        _ => value.get(name),
+    }
 }
 
 /// Returns a plan with its unknown values taken from the result.

@@ -167,6 +167,19 @@ fn the_schemas_have_the_documented_arguments_and_hide_secrets() {
         assert_eq!(paths, expected);
     }
 
+    let Type::Object(container) = &provider.resources["blixard_vm"].0["container"].value_type
+    else {
+        panic!("a container is an object");
+    };
+    let shares = &container.0["shares"].value_type;
+    let Type::Map(share) = shares else {
+        panic!("{shares:?}");
+    };
+    assert!(
+        matches!(&**share, Type::Object(share) if arguments(share) == "options source*"),
+        "{share:?}"
+    );
+
     // The state file of another release has other attributes.
     let stored = json!({ "name": "data", "size": "8M", "removed": true });
     let state = provider.upgrade("blixard_volume", &stored);

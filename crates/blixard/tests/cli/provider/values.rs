@@ -41,6 +41,7 @@ impl Attribute {
             0 => Type::parse(&message.text(2).parse::<Value>().unwrap()),
             1 => object,
             2 => Type::List(object.into()),
+            4 => Type::Map(object.into()),
             other => panic!("unexpected nesting mode {other}"),
         };
         let attribute = Self {
