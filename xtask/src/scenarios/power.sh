@@ -43,7 +43,8 @@ for moment in partial ready ready applying applied confirmed; do
     # Without its source, the replica has only what was on its disk.
     kill_node 2
     power_on
-    soon status_has 'node 3: in sync'
+    # A slow host may have fallen behind before the cut, and only a copy from its source ends that state.
+    soon status_has 'node 3: \(in sync\|lagging\)'
     fail_over_to 3
     check_content
     start 2
