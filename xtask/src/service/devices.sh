@@ -20,7 +20,9 @@ driver_is() {
 
 # Checks the last line in which the guest has listed the beginnings of its disks.
 guest_has() {
-    blixard vm logs home | grep -a '^disks:' | tail -n 1 | tr -d '\r' | tee /dev/stderr | grep -qx "disks: *$1"
+    blixard vm logs home | tr -d '\r' >guest.log
+    tail -n 30 guest.log >&2
+    grep -a '^disks:' guest.log | tail -n 1 | grep -qx "disks: *$1"
 }
 
 # The first byte resets QEMU's parser, which has got the echo of its own greeting.
@@ -30,6 +32,7 @@ to_monitor() {
 }
 
 # The guest has the kernel of the host. It lists its disks whenever they change, and writes to each one.
+# It also prints the kernel's messages about USB, which show why a stick is missing.
 import_guest() {
     mkdir -p initrd/bin initrd/dev initrd/modules
     cp busybox initrd/bin
@@ -44,6 +47,9 @@ import_guest() {
 /bin/busybox --install -s /bin
 mount -t devtmpfs dev /dev
 for module in /modules/*; do insmod $module; done
+cat /dev/kmsg | while read -r message; do
+    case $message in *usb* | *xhci* | *'sd '*) echo "kernel: $message" ;; esac
+done &
 while sleep 0.2; do
     line=disks:
     for disk in /dev/nvme?n1 /dev/sd?; do
