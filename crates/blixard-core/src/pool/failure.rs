@@ -11,22 +11,38 @@ impl State {
         let mut disks = self.disks_of_guest(vm.id).into_iter();
         disks.find_map(|disk| self.pools.obstacle_of_copy(node, disk))
     }
-}
 
-/// Lets a VM start where it is, if its pools have returned before its failover.
-pub(super) fn end_needless_evictions(state: &mut State) {
-    let mut staying = Vec::new();
-    for (vm, at, protection) in state.protected_vms() {
-        let has_obstacle = protection.obstacle.is_some() && !state.is_fenced(at.node);
-        if (protection.is_evicted || has_obstacle) && state.obstacle_of_pools(vm).is_none() {
-            staying.push(vm.id);
-        }
-    }
-    for vm in staying {
-        if let Ok(protection) = state.protection_mut(vm) {
+    /// Lets a VM stay where it is, unless its guest still has a disk in a failed pool. Such a pool may have returned, or
+    /// the VM may have given up a volume.
+    pub(crate) fn end_needless_eviction(&mut self, id: VmId) {
+        if is_eviction_needless(self, id)
+            && let Ok(protection) = self.protection_mut(id)
+        {
             protection.is_evicted = false;
             protection.obstacle = None;
         }
+    }
+}
+
+fn is_eviction_needless(state: &State, id: VmId) -> bool {
+    let Some(protection) = state.availability.protections.get(&id) else {
+        return false;
+    };
+    let Some(vm) = state.vms.get(&id) else {
+        return false;
+    };
+    let Some(at) = vm.placement else {
+        return false;
+    };
+    // On a fenced node, the obstacle is that of the node's failover.
+    let has_obstacle = protection.obstacle.is_some() && !state.is_fenced(at.node);
+    (protection.is_evicted || has_obstacle) && state.obstacle_of_pools(vm).is_none()
+}
+
+/// Lets all VMs stay whose pools have returned before their failovers.
+pub(super) fn end_needless_evictions(state: &mut State) {
+    for id in Vec::from_iter(state.availability.protections.keys().copied()) {
+        state.end_needless_eviction(id);
     }
 }
 

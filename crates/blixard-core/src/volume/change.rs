@@ -166,6 +166,7 @@ impl State {
             self.storage.by_vm.remove(&vm);
         }
         self.reread_stamp(id);
+        self.end_needless_eviction(vm);
     }
 
     /// Checks that a VM has a volume with the same serial number, and at least the size, for each volume of a point.
