@@ -85,7 +85,8 @@ struct World {
     now_ms: u64,
     /// Number of accepted commands and other progress. Work has settled when it stands still.
     changes: u64,
-    /// True if the dead hosts have been silent for so long that their replicas are replaced.
+    /// True if the dead hosts have been silent for so long that their replicas are replaced, and VMs leave failed
+    /// pools.
     has_long_silence: bool,
     has_had_wrong_clock: bool,
     cancels_too_late: bool,

@@ -5,7 +5,7 @@ use blixard_core::{DiskId, ErrorCode, NodeId, Rejection, Replica};
 use super::World;
 use super::found::check;
 use super::recovery::Choice;
-use super::steps::Step::*;
+use super::steps::Step::{self, *};
 use crate::generator::{by_user, vm_id};
 use crate::pools;
 
@@ -155,4 +155,69 @@ fn a_pool_is_in_use_while_a_dropped_replica_in_it_may_have_a_lost_snapshot() {
         matches!(&outcome, Err(Rejection::Refused(refusal)) if refusal.code() == ErrorCode::InUse),
         "{outcome:?}"
     );
+}
+
+/// Returns a VM on node 1 that has written since the pools were saved. Its replica on node 2 is in sync.
+fn in_sync_after_saved_pools() -> World {
+    let mut world = World::new();
+    take_without_finding(
+        &mut world,
+        &[
+            Create(1),
+            AddPool(1),
+            AddPool(2),
+            SetPool(1, true),
+            SetHa(1, true),
+            SetLossless(1, true),
+            Settle,
+            PoolsAreSaved,
+            Settle,
+        ],
+    );
+    assert_eq!(world.state.sync_of(vm_id(1)).unwrap().replica, NodeId(2));
+    world
+}
+
+#[track_caller]
+fn take_without_finding(world: &mut World, steps: &[Step]) {
+    let finding = world.take_all(steps);
+    assert!(finding.is_none(), "{finding:?}");
+}
+
+#[test]
+fn a_replica_that_returns_with_an_earlier_segment_does_not_take_over() {
+    let mut world = in_sync_after_saved_pools();
+
+    take_without_finding(&mut world, &[PoolReturnsOld(2), Dies(1), Settle]);
+
+    assert_eq!(world.node_of(vm_id(1)), Some(NodeId(1)));
+}
+
+#[test]
+fn a_vm_in_sync_leaves_a_failed_pool_before_that_returns_old() {
+    let mut world = in_sync_after_saved_pools();
+    let disk = DiskId::of_vm(vm_id(1));
+    let last_write = world.oracle.newest(disk).unwrap();
+
+    take_without_finding(
+        &mut world,
+        &[PoolFails(1), TimePasses, Settle, PoolReturnsOld(1), Settle],
+    );
+
+    assert_eq!(world.node_of(vm_id(1)), Some(NodeId(2)));
+    assert!(world.oracle.is_on_present_branch(disk, last_write));
+}
+
+/// A pool that goes back to after the last checkpoint is not noticed. That limit must not reach further.
+#[test]
+fn the_disk_of_a_vm_in_sync_is_old_if_it_lacks_a_checkpoint() {
+    let mut world = in_sync_after_saved_pools();
+    let disk = DiskId::of_vm(vm_id(1));
+
+    take_without_finding(&mut world, &[BackUp(1), Settle]);
+    let last_write = world.oracle.newest(disk).unwrap();
+    take_without_finding(&mut world, &[PoolReturnsOld(1), Settle]);
+
+    assert!(world.state.is_outdated(disk));
+    assert_eq!(world.hosts[&NodeId(2)].replicas[&disk].content, last_write);
 }

@@ -778,3 +778,21 @@ fn the_failed_pool_of_a_detached_volume_does_not_exclude_the_best_replica() {
         PoolFails(2),
     ]);
 }
+
+#[test]
+fn an_evicted_vm_starts_once_it_has_given_up_its_volume_in_the_failed_pool() {
+    check(&[
+        Attach(1),
+        AddPool(1),
+        AddPool(2),
+        AddPool(3),
+        SetPoolOfVolume(true),
+        SetHa(1, true),
+        SetReplicas(1, 2),
+        Settle,
+        PoolFails(2),
+        PoolFails(1),
+        TimePasses,
+        PoolReturnsEmpty(3),
+    ]);
+}

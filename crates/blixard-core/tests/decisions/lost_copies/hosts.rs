@@ -233,6 +233,9 @@ impl World {
         }
 
         self.move_protected_vms(leader, &up);
+        if self.has_long_silence {
+            self.evict_from_failed_pools(leader, &up);
+        }
     }
 
     /// Describes the replica of a VM, as the leader learns from its node.
@@ -251,7 +254,8 @@ impl World {
         };
         let age_ms = info.age_ms(self.uptime_of(node));
         let mut age = self.state.copy_age(vm, &point, age_ms);
-        age.fenced_ms = Some(self.now_ms - self.fences[&group.node?]);
+        let fenced_at_ms = self.fences.get(&group.node?);
+        age.fenced_ms = Some(fenced_at_ms.map_or(0, |at_ms| self.now_ms - at_ms));
         Some(age)
     }
 
@@ -265,14 +269,38 @@ impl World {
         let now = self.time_on(leader);
         let copy = |vm, node| self.copy_age(vm, node);
         for planned in self.state.plan_moves(&fenced, up, now, copy) {
-            let Ok(to) = planned.to else { continue };
-            let group = self.state.group_for_failover(DiskId::of_vm(planned.vm));
-            let change = AvailabilityChange::of_move(planned, now);
-            if self.propose(leader, Change::Availability(change)) {
-                let group = group.unwrap();
-                self.check_max_loss(&group, to);
-                self.expect_failover(&group, to);
+            if planned.to.is_ok() {
+                self.propose_step_of_failover(leader, AvailabilityChange::of_move(planned, now));
             }
+        }
+    }
+
+    fn evict_from_failed_pools(&mut self, leader: NodeId, up: &BTreeSet<NodeId>) {
+        let due = self.state.vms.keys().copied().collect();
+        let now = self.time_on(leader);
+        let copy = |vm, node| self.copy_age(vm, node);
+        for change in self.state.plan_evictions(&due, up, now, copy) {
+            // The reason names the age of a replica, and so would change without an end.
+            if !matches!(change, AvailabilityChange::Strand { .. }) {
+                self.propose_step_of_failover(leader, change);
+            }
+        }
+    }
+
+    fn propose_step_of_failover(&mut self, leader: NodeId, change: AvailabilityChange) {
+        let moved = match change {
+            AvailabilityChange::MoveVm { vm, to, .. }
+            | AvailabilityChange::MoveInSync { vm, to, .. } => {
+                let group = self.state.group_for_failover(DiskId::of_vm(vm));
+                Some((group.unwrap(), to.node))
+            }
+            _ => None,
+        };
+        if self.propose(leader, Change::Availability(change))
+            && let Some((group, to)) = moved
+        {
+            self.check_max_loss(&group, to);
+            self.expect_failover(&group, to);
         }
     }
 

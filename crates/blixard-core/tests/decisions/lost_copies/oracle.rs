@@ -30,6 +30,10 @@ pub(super) struct Oracle {
     parents: BTreeMap<Content, Content>,
     /// Contents that changes have left on a replica for which they were not computed.
     pub(super) mixtures: BTreeSet<Content>,
+    /// Contents that a stream has copied and no point has, each with the content of the last checkpoint before it.
+    streamed: BTreeMap<Content, Content>,
+    /// Those of them that a pool has lost by going back to after that checkpoint.
+    lost_since_checkpoint: BTreeSet<Content>,
     /// Contents that a user's command has replaced, with all that has led to them.
     replaced: BTreeSet<Content>,
     /// Own disks of VMs that the status has shown as made.
@@ -127,6 +131,21 @@ impl Oracle {
         }
         self.passed_over.remove(&disk);
         self.branches.entry(disk).or_default().push(after);
+    }
+
+    pub(super) fn record_streamed(&mut self, before: Content, after: Content) {
+        if after != before {
+            self.streamed.insert(after, self.at_last_point(before));
+        }
+    }
+
+    pub(super) fn record_point(&mut self, content: Content) {
+        self.streamed.remove(&content);
+    }
+
+    /// Returns the content of a copy without the writes that only its stream has brought.
+    fn at_last_point(&self, content: Content) -> Content {
+        self.streamed.get(&content).copied().unwrap_or(content)
     }
 
     /// Notes that a copy has turned up. A disk that had none left must now be usable again.
@@ -232,7 +251,8 @@ impl World {
     ) {
         let oracle = &self.oracle;
         let is_named = oracle.is_given_up(disk) || oracle.replaced.contains(&content);
-        if content == 0 || is_named || oracle.mixtures.contains(&content) {
+        let is_untraceable = oracle.lost_since_checkpoint.contains(&content);
+        if content == 0 || is_named || is_untraceable || oracle.mixtures.contains(&content) {
             return;
         }
         let mut others = self.all_contents(disk, snapshot).into_iter();
@@ -262,7 +282,8 @@ impl World {
     }
 
     /// Notes that the pool of a disk has gone back to an instant at which a guest had the disk open. No write changes a
-    /// stamp. So unless a copy has one of the later writes, nothing can show that they were made.
+    /// stamp. So unless a point has one of the later writes, no stamp can show that they were made. That also holds for
+    /// the writes that a stream has copied since its last checkpoint, unless the VM has failed over.
     pub(super) fn expect_loss_without_trace(&mut self, node: NodeId, disk: DiskId) {
         let Some(file) = self.hosts[&node].disks.get(&disk) else {
             return;
@@ -270,9 +291,15 @@ impl World {
         let content = file.content;
         let oracle = &self.oracle;
         let is_later = |other: Content| other != content && oracle.descends_from(other, content);
-        if oracle.is_on_present_branch(disk, content)
-            && !self.all_contents(disk, None).into_iter().any(is_later)
-        {
+        let mut later = self.all_contents(disk, None);
+        later.retain(|other| is_later(*other));
+        let has_failed_over = self.state.node_of_disk(disk) != Some(node);
+        let has_trace = later
+            .iter()
+            .any(|other| has_failed_over || is_later(oracle.at_last_point(*other)));
+
+        if oracle.is_on_present_branch(disk, content) && !has_trace {
+            self.oracle.lost_since_checkpoint.extend(later);
             self.oracle.continue_from(disk, content);
         }
     }
@@ -582,7 +609,11 @@ impl World {
     /// content from before that choice lacks nothing either.
     pub(super) fn lacks_nothing(&self, disk: DiskId, content: Content) -> bool {
         let mut passed_over = self.oracle.passed_over.get(&disk).into_iter().flatten();
-        self.oracle.newest(disk) == Some(content)
+        let newest = self.oracle.newest(disk);
+        let has_more = self.oracle.lost_since_checkpoint.contains(&content)
+            && newest.is_some_and(|newest| self.oracle.descends_from(content, newest));
+        newest == Some(content)
+            || has_more
             || self.state.is_outdated(disk) && passed_over.any(|earlier| *earlier == content)
     }
 

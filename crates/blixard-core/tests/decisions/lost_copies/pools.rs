@@ -199,12 +199,17 @@ impl World {
         let open = disks
             .filter(|disk| self.state.use_of(*disk) == DiskUse::Open)
             .collect();
-        let host = self.host(node);
-        let files = host
+
+        // An atomic copy has the files as a power cut would leave them.
+        let mut cut = host.clone();
+        for vm in host.vms.keys() {
+            cut.crash_guest(*vm, false, self.time_on(node));
+        }
+        let files = cut
             .files_in_pool()
             .map(|file| (file.inode, file.clone()))
             .collect();
-        host.pool_image = PoolImage { files, open };
+        self.host(node).pool_image = PoolImage { files, open };
     }
 
     /// Lets a pool fail, and return with its saved content or with none. Its host may be dead meanwhile.
@@ -315,7 +320,7 @@ impl World {
             file.inode = inode;
             // In the data directory, the stamp takes the place of its note.
             if let Some(beside) = file.stamps.beside.clone() {
-                file.write_stamp(beside);
+                file.stamps.noted = Some(beside.stamp);
             }
         }
         self.report_pools(node);

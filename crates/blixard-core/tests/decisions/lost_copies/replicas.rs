@@ -218,7 +218,7 @@ impl World {
         let marked = *original.marks.get(&copy.point.mark)?;
         let content = self.hosts[&node].replicas[&disk].content;
         if self.oracle.lies_between(marked, content, original.content)
-            && copy.point.stream.is_some()
+            && copy.point.segment.is_some()
             || content == marked
         {
             return Some(original.content);

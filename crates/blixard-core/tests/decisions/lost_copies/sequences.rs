@@ -181,13 +181,14 @@ impl Step {
         steps
     }
 
-    /// Returns a random sequence in which a VM with an RPO of zero loses hosts, and has other copies than its stream.
+    /// Returns a random sequence in which a VM with an RPO of zero loses hosts and pools, and has other copies than its stream.
     pub(super) fn sequence_with_stream(rng: &mut Rng, length: usize) -> Vec<Self> {
         let mut steps = vec![Self::Create(1), Self::DefineVolume(0)];
         if rng.one_in(2) {
             steps.push(Self::Attach(1));
         }
-        if rng.one_in(3) {
+        let has_pools = rng.one_in(2);
+        if has_pools {
             steps.extend([1, 2, 3].map(Self::AddPool));
             steps.push(Self::SetPool(1, true));
         }
@@ -200,7 +201,7 @@ impl Step {
 
         for _ in 0..length / 2 {
             let host = 1 + rng.below_three();
-            steps.push(match rng.up_to(24) {
+            steps.push(match rng.up_to(if has_pools { 36 } else { 24 }) {
                 0..=2 => Self::HostOfDies(1),
                 3 => Self::Dies(host),
                 4..=6 => Self::Returns(host),
@@ -210,6 +211,11 @@ impl Step {
                 10 => Self::BackUp(1),
                 11 => Self::SetLossless(1, !rng.one_in(3)),
                 12 | 13 => Self::HostOfWorks(1),
+                24..=27 => Self::PoolsAreSaved,
+                28..=30 => Self::PoolReturnsOld(host),
+                31 | 32 => Self::PoolFails(host),
+                33 => Self::PoolReturns(host),
+                34 | 35 => Self::TimePasses,
                 _ => Self::of_kind(rng.up_to(KINDS), 1, rng),
             });
             match rng.up_to(4) {

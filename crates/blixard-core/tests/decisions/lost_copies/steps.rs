@@ -127,7 +127,7 @@ pub(super) enum Step {
     AdoptsPools(u8),
     Fills(u8),
     Frees(u8),
-    /// The dead hosts stay away for more than ten minutes.
+    /// The dead hosts and the failed pools stay away for more than ten minutes.
     TimePasses,
     /// The guests write for a week, in which no replica gets a point.
     WeekPasses,

@@ -67,7 +67,7 @@ impl World {
         !has_ended || self.leave_sync(node, vm)
     }
 
-    /// Gives the replica in sync the writes of a guest. Its stamps stay.
+    /// Gives the replica in sync the writes of a guest, as one segment. Its stamps stay.
     pub(super) fn pass_writes_on(&mut self, node: NodeId, vm: VmId) {
         let Some(stream) = self.live_stream(node, vm) else {
             return;
@@ -75,12 +75,17 @@ impl World {
         for disk in self.state.disk_group(DiskId::of_vm(vm)).unwrap().disk_ids() {
             let content = self.hosts[&node].disks[&disk].content;
             let replicas = &mut self.host(stream.attempt.replica).replicas;
-            replicas.get_mut(&disk).unwrap().content = content;
+            let file = replicas.get_mut(&disk).unwrap();
+            let before = std::mem::replace(&mut file.content, content);
+            file.set_point(file.open_segment);
+            self.oracle.record_streamed(before, content);
         }
     }
 
     /// Notes a point of a disk, after which the replica in sync needs a checkpoint.
     pub(super) fn note_point(&mut self, node: NodeId, disk: DiskId) {
+        let content = self.hosts[&node].disks[&disk].content;
+        self.oracle.record_point(content);
         let vm = self.state.group_id_of(disk).owning_vm();
         if let Some(stream) = self.host(node).streams.get_mut(&vm) {
             stream.needs_checkpoint = true;
@@ -100,10 +105,13 @@ impl World {
     fn take_checkpoint(&mut self, node: NodeId, vm: VmId, stream: Stream) -> bool {
         let replica = stream.attempt.replica;
         let group = DiskId::of_vm(vm);
+        let file = self.hosts[&replica].replicas.get(&group);
+        let segment = file.and_then(|file| file.open_segment?.segment);
         let Some(mut point) = self.take_round(replica, group) else {
             return false;
         };
         point.stream = Some(stream.id);
+        point.segment = segment.or(Some(0));
         for disk in self.state.disk_group(group).unwrap().disk_ids() {
             let file = self.host(replica).replicas.get_mut(&disk).unwrap();
             file.set_point(Some(point));
