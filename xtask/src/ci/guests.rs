@@ -115,6 +115,7 @@ const OTHERS: &[Tests] = &[e2e(&[
     "lost_copies::recovery::a_clock_that_is_set_",
     "lost_copies::recovery::only_a_change_",
     "lost_copies::streams::",
+    "lost_copies::streams_in_pools::",
     "lost_copies::trash::a_removal_",
     "lost_copies::trash::a_restore_",
     "lost_copies::trash::the_",

@@ -1,13 +1,16 @@
 //! Pools that fail under a VM, and pools that a restore no longer finds.
 
 use std::fs;
+use std::path::PathBuf;
 
 use super::bench::{Bench, FIRST_COUNT};
 
 impl Bench {
-    pub(super) fn unmount_pool(&self, host: usize) {
+    /// Takes the files of a pool away. Returns their new folder.
+    pub(super) fn unmount_pool(&self, host: usize) -> PathBuf {
         let elsewhere = self.cluster.env.path(&format!("unmounted{host}"));
-        fs::rename(self.pool_path(host), elsewhere).unwrap();
+        fs::rename(self.pool_path(host), &elsewhere).unwrap();
+        elsewhere
     }
 
     pub(super) fn mount_pool(&self, host: usize) {

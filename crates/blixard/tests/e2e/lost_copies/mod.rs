@@ -11,6 +11,7 @@ mod recovery;
 mod sequence;
 mod series;
 mod streams;
+mod streams_in_pools;
 mod trash;
 mod work_in_upgrades;
 

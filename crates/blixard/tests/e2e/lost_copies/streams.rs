@@ -54,7 +54,7 @@ impl Bench {
         Some(vms.as_array()?.iter().filter(|vm| is_in_sync(vm)).count())
     }
 
-    fn await_in_sync(&self, count: usize) {
+    pub(super) fn await_in_sync(&self, count: usize) {
         eventually_within(SYNC_TIMEOUT, &format!("{count} VMs in sync"), || {
             (self.count_in_sync()? == count).then_some(())
         });
@@ -105,7 +105,7 @@ impl Bench {
     }
 
     /// Stops the guests, and checks that each replica has the count of its disk.
-    fn stop_and_compare(&self, names: &[String]) {
+    pub(super) fn stop_and_compare(&self, names: &[String]) {
         for name in names {
             self.ok(&format!("vm stop {name} --force"));
         }
