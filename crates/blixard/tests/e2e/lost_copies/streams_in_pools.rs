@@ -2,12 +2,16 @@
 
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use serde_json::Value;
 
 use super::bench::Bench;
 use crate::disk_model::files;
-use crate::program::eventually;
+use crate::program::{eventually, eventually_within};
+
+/// After a loss of the majority, the leader waits a minute before it fences a node.
+const FENCE_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// Returns the file with this name in a pool that has one disk.
 fn file_in(pool: &Path, name: &str) -> Option<PathBuf> {
@@ -49,8 +53,9 @@ fn a_replica_that_returns_with_an_earlier_segment_does_not_take_over() {
     eventually("a first segment", || last_segment_in(&pool));
     let saved = bench.save_pool(2);
     let saved_segment = last_segment_in(&saved).unwrap();
-    eventually("a later segment", || {
-        last_segment_in(&pool).filter(|segment| *segment > saved_segment)
+    // The next segment fits the saved pool, and is deleted before the one after it is applied.
+    eventually("two later segments", || {
+        last_segment_in(&pool).filter(|segment| *segment > saved_segment + 1)
     });
 
     bench.kill_host(1);
@@ -58,7 +63,15 @@ fn a_replica_that_returns_with_an_earlier_segment_does_not_take_over() {
     let newest = bench.count_on(1, "db");
     bench.replace_pool(2, &saved);
     bench.start_host(2);
-    bench.await_output("events", "VM db cannot fail over from node 1");
+    let decision = eventually_within(FENCE_TIMEOUT, "the leader's decision", || {
+        let events = bench.run("events").stdout;
+        let is_decision = |line: &&str| line.contains("fail over") || line.contains("restarts on");
+        events.lines().find(is_decision).map(str::to_owned)
+    });
+    assert!(
+        decision.contains("cannot fail over from node 1: node 2: its replica is not in sync"),
+        "{decision}"
+    );
 
     bench.start_host(1);
     bench.await_in_sync(1);
