@@ -45,9 +45,6 @@ impl State {
         self.set_promotion_interrupted(disk, false);
         if let Some(volume) = self.storage.volumes.get_mut(&disk) {
             volume.node = Some(promotion.node);
-            if let Some(vm) = volume.vm {
-                self.end_needless_eviction(vm);
-            }
         }
         self.reindex_disk(disk);
     }

@@ -70,6 +70,9 @@ impl State {
             volume.releases += 1;
         }
         self.begin_promotion(disk, promotion);
+        if let Some(vm) = self.storage.volumes.get(&disk).and_then(|volume| volume.vm) {
+            self.end_needless_eviction(vm);
+        }
     }
 }
 
