@@ -15,8 +15,8 @@ use crate::stamp::OwnCopy;
 use crate::trash::Restoration;
 use crate::vm::{DefineVm, VmRefusal};
 use crate::{
-    DiskId, ErrorCode, EventKind, NodeId, OperationId, Rejection, State, UnixMs, VmId, lifecycle,
-    replica,
+    DiskId, ErrorCode, EventKind, NodeId, OperationId, Rejection, State, UnixMs, VmId, lease,
+    lifecycle, replica,
 };
 
 /// Returns an id for the promotion of a volume that does not come with its VM.
@@ -170,6 +170,7 @@ fn replace_own_disk(
             for disk in [own].into_iter().chain(recovery.volumes_of_copy()) {
                 if state.is_outdated(disk) {
                     state.set_own_copy(disk, OwnCopy::Accepted);
+                    lease::forget_sync(state, recovery.vm);
                 }
             }
         }
