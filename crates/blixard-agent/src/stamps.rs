@@ -79,6 +79,7 @@ pub fn read_in(pools: &NodePools, folder: &Path) -> io::Result<FoundStamps> {
     // written after the stamp and read before it, so a concurrent write never makes the stamp look older.
     let note = decode(stamp_file::read_note(folder)?);
     if pools.exists(&folder.join(DISK_FILE))? {
+        found.noted_point = note.as_ref().and_then(|file| file.point);
         found.noted = note.map(|file| file.stamp);
         found.beside = decode(stamp_file::read(folder)?);
     }

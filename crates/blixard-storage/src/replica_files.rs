@@ -261,19 +261,8 @@ impl ReplicaFiles {
             return Ok(None);
         }
         let recorded = record_in(&self.folder(Place::Replicas, disk))?;
-        let mut copy = self
-            .stamps(disk)?
-            .replica(recorded.map(|record| record.point));
-
-        // A pool may return with an earlier segment of the same stream. The replica then lacks writes that it has
-        // confirmed, and must not count as in sync.
-        if let Some(ReplicaCopy { point, .. }) = &mut copy
-            && point.stream.is_some()
-            && self.noted_point(disk)?.is_some_and(|noted| noted != *point)
-        {
-            point.stream = None;
-        }
-        Ok(copy)
+        let found = self.stamps(disk)?;
+        Ok(found.replica(recorded.map(|record| record.point)))
     }
 
     /// Returns the content that a replica has, or will have once its journal is applied.

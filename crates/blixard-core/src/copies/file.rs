@@ -30,6 +30,8 @@ pub struct FoundStamps {
     /// The note: the last stamp that the node has written, kept in its data directory. If a pool returns with old
     /// content, the stamp in `beside` is behind the note.
     pub noted: Option<Stamp>,
+    /// The point of a replica in that note. It tells the segments of a stream apart, of which several share one stamp.
+    pub noted_point: Option<PointInfo>,
 }
 
 /// Complete content of one disk of a replica.
@@ -83,7 +85,14 @@ impl FoundStamps {
         let Some(noted) = &self.noted else {
             return false;
         };
-        self.stamp().is_none_or(|stamp| stamp.is_behind(noted))
+        self.stamp().is_none_or(|stamp| stamp.is_behind(noted)) || self.has_lost_segments()
+    }
+
+    /// Returns true if the data has the noted stamp, but an earlier segment of its stream.
+    pub(super) fn has_lost_segments(&self) -> bool {
+        let point = self.beside.as_ref().and_then(|file| file.point);
+        let segment_of = |point: Option<PointInfo>| point?.segment;
+        self.stamp() == self.noted.as_ref() && segment_of(point) < segment_of(self.noted_point)
     }
 
     /// Returns true if the node has noted a stamp, but the data has none: the data has gone back to before its first
@@ -124,8 +133,14 @@ impl FoundStamps {
         // The file has no point if the pool has returned with content from the time when this replica was still the
         // disk itself.
         let point = self.beside.as_ref()?.point;
+        let mut point = point.unwrap_or_else(|| PointInfo::new(stamp.unused_mark(), stamp.at));
+        // A pool may return with an earlier segment of a stream. The replica then lacks writes that it has confirmed,
+        // and must not count as in sync.
+        if self.noted_point.is_some_and(|noted| noted != point) {
+            point.stream = None;
+        }
         Some(ReplicaCopy {
-            point: point.unwrap_or_else(|| PointInfo::new(stamp.unused_mark(), stamp.at)),
+            point,
             stamp: Some(stamp),
         })
     }

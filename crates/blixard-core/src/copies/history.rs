@@ -242,7 +242,12 @@ fn present_stamp(
     found: &FoundStamps,
     occasion: Occasion,
 ) -> Result<Stamp, StampReport> {
-    let all_known = state.head_of(disk).into_iter().chain(&found.noted);
+    let mut noted = found.noted.clone();
+    if found.has_lost_segments() {
+        // The lost segments had writes from after the noted stamp.
+        noted = noted.map(|stamp| stamp.clone().opened(stamp.at));
+    }
+    let all_known = state.head_of(disk).into_iter().chain(&noted);
     let Some(known) = all_known.max_by_key(|stamp| stamp.order()) else {
         return Ok(match found.stamp() {
             Some(stamp) => stamp.clone(),

@@ -237,10 +237,10 @@ impl World {
         {
             file.snapshots = std::mem::take(&mut present.snapshots);
         }
-        let note = file.stamps.noted.clone();
+        let note = (file.stamps.noted.clone(), file.stamps.noted_point);
         file.set_point(Some(PointInfo::new(entry.into(), file.content_at())));
         if !is_as_chosen && file.stamps.beside.is_some() {
-            file.stamps.noted = note;
+            (file.stamps.noted, file.stamps.noted_point) = note;
         }
         let in_the_way = host.replicas.insert(disk, file);
         self.discard(node, disk, in_the_way, false);

@@ -30,8 +30,6 @@ pub(super) struct File {
     pub(super) stamps: FoundStamps,
     /// Point of a replica without a stamp, in the data directory.
     pub(super) recorded: Option<PointInfo>,
-    /// Point of the segment to which a stream appends, in the data directory.
-    pub(super) open_segment: Option<PointInfo>,
     /// True for a replica that has gone back to before the upgrade. Its record is gone, and its pool has no stamp, so
     /// nothing shows that the replica is complete.
     pub(super) has_lost_its_point: bool,
@@ -58,35 +56,27 @@ pub(super) struct Trashed {
     trashed_ms: u64,
 }
 
-/// Returns the point to which the next segment of a stream leads.
-fn after_next_segment(mut point: PointInfo) -> Option<PointInfo> {
-    point.segment = Some(point.segment? + 1);
-    Some(point)
-}
-
 impl File {
     pub(super) fn write_stamp(&mut self, file: StampFile) {
-        self.open_segment = file.point.and_then(after_next_segment);
+        self.stamps.noted_point = file.point;
         self.stamps.noted = Some(file.stamp.clone());
         self.stamps.beside = Some(file);
     }
 
+    pub(super) fn forget_note(&mut self) {
+        self.stamps.noted = None;
+        self.stamps.noted_point = None;
+    }
+
     /// Returns the point and the stamp of a complete replica.
     pub(super) fn replica(&self) -> Option<ReplicaCopy> {
-        let mut copy = self.stamps.replica(self.recorded)?;
-        if self
-            .open_segment
-            .is_some_and(|next| !self.stamps.takes_segment(&next))
-        {
-            copy.point.stream = None;
-        }
-        Some(copy)
+        self.stamps.replica(self.recorded)
     }
 
     /// Gives the file a point, or takes its point away. Its stamp stays.
     pub(super) fn set_point(&mut self, point: Option<PointInfo>) {
         let Some(file) = self.stamps.beside.take() else {
-            self.stamps.noted = None;
+            self.forget_note();
             self.recorded = point;
             return;
         };

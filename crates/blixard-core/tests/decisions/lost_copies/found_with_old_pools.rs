@@ -221,3 +221,27 @@ fn the_disk_of_a_vm_in_sync_is_old_if_it_lacks_a_checkpoint() {
     assert!(world.state.is_outdated(disk));
     assert_eq!(world.hosts[&NodeId(2)].replicas[&disk].content, last_write);
 }
+
+#[test]
+fn no_guest_starts_on_a_replica_that_has_lost_segments_since_its_choice() {
+    let mut world = in_sync_after_saved_pools();
+
+    take_without_finding(&mut world, &[Dies(1), Lead, PoolReturnsOld(2), Settle]);
+
+    assert_eq!(world.node_of(vm_id(1)), Some(NodeId(2)));
+    assert!(world.state.is_outdated(DiskId::of_vm(vm_id(1))));
+    assert!(!world.runs(vm_id(1)));
+}
+
+#[test]
+fn a_vm_that_continues_from_its_old_disk_is_not_in_sync() {
+    let mut world = in_sync_after_saved_pools();
+    take_without_finding(&mut world, &[BackUp(1), Settle, PoolReturnsOld(1), Settle]);
+    assert!(world.state.sync_of(vm_id(1)).is_some());
+
+    // The replica and the backup come first.
+    take_without_finding(&mut world, &[Recover(1, Choice::Other(1))]);
+
+    assert_eq!(world.node_of(vm_id(1)), Some(NodeId(1)));
+    assert_eq!(world.state.sync_of(vm_id(1)), None);
+}

@@ -34,6 +34,8 @@ pub(super) struct Oracle {
     streamed: BTreeMap<Content, Content>,
     /// Those of them that a pool has lost by going back to after that checkpoint.
     lost_since_checkpoint: BTreeSet<Content>,
+    /// Contents with which pools have returned.
+    pub(super) brought_back: BTreeSet<Content>,
     /// Contents that a user's command has replaced, with all that has led to them.
     replaced: BTreeSet<Content>,
     /// Own disks of VMs that the status has shown as made.
@@ -144,7 +146,7 @@ impl Oracle {
     }
 
     /// Returns the content of a copy without the writes that only its stream has brought.
-    fn at_last_point(&self, content: Content) -> Content {
+    pub(super) fn at_last_point(&self, content: Content) -> Content {
         self.streamed.get(&content).copied().unwrap_or(content)
     }
 
@@ -283,7 +285,7 @@ impl World {
 
     /// Notes that the pool of a disk has gone back to an instant at which a guest had the disk open. No write changes a
     /// stamp. So unless a point has one of the later writes, no stamp can show that they were made. That also holds for
-    /// the writes that a stream has copied since its last checkpoint, unless the VM has failed over.
+    /// the writes that a stream has copied since its last checkpoint.
     pub(super) fn expect_loss_without_trace(&mut self, node: NodeId, disk: DiskId) {
         let Some(file) = self.hosts[&node].disks.get(&disk) else {
             return;
@@ -293,15 +295,19 @@ impl World {
         let is_later = |other: Content| other != content && oracle.descends_from(other, content);
         let mut later = self.all_contents(disk, None);
         later.retain(|other| is_later(*other));
-        let has_failed_over = self.state.node_of_disk(disk) != Some(node);
         let has_trace = later
             .iter()
-            .any(|other| has_failed_over || is_later(oracle.at_last_point(*other)));
+            .any(|other| is_later(oracle.at_last_point(*other)));
 
-        if oracle.is_on_present_branch(disk, content) && !has_trace {
-            self.oracle.lost_since_checkpoint.extend(later);
+        if has_trace || !oracle.is_on_present_branch(disk, content) {
+            return;
+        }
+
+        // After a failover, the disk continues with the writes of the stream.
+        if later.is_empty() || self.state.node_of_disk(disk) == Some(node) {
             self.oracle.continue_from(disk, content);
         }
+        self.oracle.lost_since_checkpoint.extend(later);
     }
 
     /// Notes that a command has chosen the content from which a disk continues.
@@ -640,6 +646,12 @@ impl World {
         let content = self.hosts[&node].replicas[&own].content;
         let branch = self.oracle.branches.get(&own)?;
         let lacked = branch.iter().find(|write| **write > content)?;
+        // No stamp shows that a pool has gone back to after the last checkpoint.
+        if self.oracle.brought_back.contains(&content)
+            && self.oracle.at_last_point(*branch.last()?) <= content
+        {
+            return None;
+        }
         let lacked_ms = self
             .oracle
             .restored_ms

@@ -226,6 +226,8 @@ impl World {
         if !is_empty {
             image = self.hosts[&node].pool_image.clone();
         }
+        let saved = image.files.values().map(|file| file.content);
+        self.oracle.brought_back.extend(saved);
         let open = image.open.iter().copied();
         let in_use = Vec::from_iter(open.filter(|disk| self.is_last_user_of(node, *disk)));
         let restored = self.promotion_ids();
@@ -271,7 +273,7 @@ impl World {
         } in std::mem::take(&mut self.orphans)
         {
             // The data directory is gone with its host.
-            file.stamps.noted = None;
+            file.forget_note();
             file.recorded = None;
             self.oracle.expect_found(disk);
             self.add_to_trash(node, disk, file, Some(owner), true);
@@ -320,7 +322,7 @@ impl World {
             file.inode = inode;
             // In the data directory, the stamp takes the place of its note.
             if let Some(beside) = file.stamps.beside.clone() {
-                file.stamps.noted = Some(beside.stamp);
+                file.write_stamp(beside);
             }
         }
         self.report_pools(node);

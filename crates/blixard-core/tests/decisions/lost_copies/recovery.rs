@@ -193,8 +193,17 @@ impl World {
             if candidate.loss == Loss::Nothing && !self.lacks_nothing(first, content) {
                 return self.oracle.report("a false \"loses nothing\"", detail);
             }
-            let common = self.oracle.last_common_write(first, content);
-            if common > *best.get_or_insert(common) && self.knows_last_choice(first) {
+            let best = *best.get_or_insert(content);
+            // A pool may go back to after a checkpoint. No stamp then shows that a stream has copied later writes.
+            let mut ranked = content;
+            let in_sync = self.state.sync_of(vm).map(|record| record.replica);
+            let is_in_sync =
+                in_sync.is_some_and(|node| candidate.place == CopyPlace::Replica(node));
+            if self.oracle.brought_back.contains(&best) && !is_in_sync {
+                ranked = self.oracle.at_last_point(content);
+            }
+            let common_with = |content| self.oracle.last_common_write(first, content);
+            if common_with(ranked) > common_with(best) && self.knows_last_choice(first) {
                 return self.oracle.report("a better copy comes later", detail);
             }
         }

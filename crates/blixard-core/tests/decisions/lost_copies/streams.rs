@@ -77,7 +77,9 @@ impl World {
             let replicas = &mut self.host(stream.attempt.replica).replicas;
             let file = replicas.get_mut(&disk).unwrap();
             let before = std::mem::replace(&mut file.content, content);
-            file.set_point(file.open_segment);
+            let mut point = file.stamps.noted_point.unwrap();
+            point.segment = point.segment.map(|number| number + 1);
+            file.set_point(Some(point));
             self.oracle.record_streamed(before, content);
         }
     }
@@ -105,13 +107,11 @@ impl World {
     fn take_checkpoint(&mut self, node: NodeId, vm: VmId, stream: Stream) -> bool {
         let replica = stream.attempt.replica;
         let group = DiskId::of_vm(vm);
-        let file = self.hosts[&replica].replicas.get(&group);
-        let segment = file.and_then(|file| file.open_segment?.segment);
         let Some(mut point) = self.take_round(replica, group) else {
             return false;
         };
         point.stream = Some(stream.id);
-        point.segment = segment.or(Some(0));
+        point.segment = Some(0);
         for disk in self.state.disk_group(group).unwrap().disk_ids() {
             let file = self.host(replica).replicas.get_mut(&disk).unwrap();
             file.set_point(Some(point));
