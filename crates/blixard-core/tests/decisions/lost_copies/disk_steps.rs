@@ -190,6 +190,7 @@ impl World {
                 file.write_stamp(StampFile::of_replica(stamp, Some(plan.point)));
             }
 
+            file.before_stream = None;
             // After a move, the old node gets the changes since the last point.
             file.marks.clear();
             if self.state.moves.active.contains_key(&vm) {

@@ -21,6 +21,8 @@ pub(super) struct File {
     /// Number of its folder in a pool. It follows the file through promotions and the trash.
     pub(super) inode: u64,
     pub(super) content: Content,
+    /// Content at the last checkpoint, if a stream has brought later writes.
+    pub(super) before_stream: Option<Content>,
     /// Image on which the own disk of a VM truly lies.
     pub(super) image: Option<ImageId>,
     pub(super) snapshots: BTreeMap<PointId, SavedPoint>,

@@ -146,7 +146,7 @@ impl Oracle {
     }
 
     /// Returns the content of a copy without the writes that only its stream has brought.
-    pub(super) fn at_last_point(&self, content: Content) -> Content {
+    fn at_last_point(&self, content: Content) -> Content {
         self.streamed.get(&content).copied().unwrap_or(content)
     }
 

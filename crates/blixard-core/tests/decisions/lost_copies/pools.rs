@@ -68,6 +68,7 @@ impl Host {
                 continue;
             };
             file.content = old.content;
+            file.before_stream = old.before_stream;
             file.image = old.image;
             file.snapshots = old.snapshots.clone();
             file.marks = old.marks.clone();

@@ -168,6 +168,22 @@ impl World {
         saved.contents.get(&disk).copied()
     }
 
+    /// Returns the content of a copy at its last checkpoint, if a stream without a record has brought later writes.
+    fn before_unrecorded_stream(
+        &self,
+        place: &CopyPlace,
+        vm: VmId,
+        disk: DiskId,
+    ) -> Option<Content> {
+        let in_sync = self.state.sync_of(vm).map(|record| record.replica);
+        let file = match place {
+            CopyPlace::Replica(node) if in_sync != Some(*node) => &self.hosts[node].replicas[&disk],
+            CopyPlace::Trash(node, id) => &self.hosts[node].trash[&(*id).into()].file,
+            _ => return None,
+        };
+        file.before_stream
+    }
+
     /// Compares the order of the usable copies, and their claims to lose nothing, with their true content.
     fn check_options(&mut self, vm: VmId, options: &RecoveryOptions) {
         let Some(first) = self
@@ -196,11 +212,9 @@ impl World {
             let best = *best.get_or_insert(content);
             // A pool may go back to after a checkpoint. No stamp then shows that a stream has copied later writes.
             let mut ranked = content;
-            let in_sync = self.state.sync_of(vm).map(|record| record.replica);
-            let is_in_sync =
-                in_sync.is_some_and(|node| candidate.place == CopyPlace::Replica(node));
-            if self.oracle.brought_back.contains(&best) && !is_in_sync {
-                ranked = self.oracle.at_last_point(content);
+            if self.oracle.brought_back.contains(&best) {
+                let unrecorded = self.before_unrecorded_stream(&candidate.place, vm, first);
+                ranked = unrecorded.unwrap_or(content);
             }
             let common_with = |content| self.oracle.last_common_write(first, content);
             if common_with(ranked) > common_with(best) && self.knows_last_choice(first) {

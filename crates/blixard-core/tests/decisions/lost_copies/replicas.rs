@@ -273,6 +273,7 @@ impl World {
             }
             let written_on = file.image;
             let before = std::mem::replace(&mut file.content, content);
+            file.before_stream = None;
             file.marks.clear();
             file.has_lost_its_point = false;
             match stamp_of(&journal.stamps, disk) {

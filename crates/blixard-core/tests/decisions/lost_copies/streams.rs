@@ -77,6 +77,7 @@ impl World {
             let replicas = &mut self.host(stream.attempt.replica).replicas;
             let file = replicas.get_mut(&disk).unwrap();
             let before = std::mem::replace(&mut file.content, content);
+            file.before_stream.get_or_insert(before);
             let mut point = file.stamps.noted_point.unwrap();
             point.segment = point.segment.map(|number| number + 1);
             file.set_point(Some(point));
