@@ -18,10 +18,13 @@ fn file_in(pool: &Path, name: &str) -> Option<PathBuf> {
     files(pool).into_iter().find(|file| file.ends_with(name))
 }
 
-/// Returns the number of the last segment that the replica in a pool has got.
+/// Returns the number of the last segment that the replica in a pool has got, unless one is being applied.
 fn last_segment_in(pool: &Path) -> Option<u64> {
     let json = fs::read(file_in(pool, "stamp.json")?).ok()?;
     let stamp: Value = serde_json::from_slice(&json).ok()?;
+    if stamp["is_changing"] == true {
+        return None;
+    }
     stamp["point"]["segment"].as_u64()
 }
 
@@ -50,9 +53,11 @@ fn a_replica_that_returns_with_an_earlier_segment_does_not_take_over() {
     let mut bench = Bench::with_pools("--ha --rpo 0");
     bench.await_in_sync(1);
     let pool = bench.pool_path(2);
-    eventually("a first segment", || last_segment_in(&pool));
-    let saved = bench.save_pool(2);
-    let saved_segment = last_segment_in(&saved).unwrap();
+    let (saved, saved_segment) = eventually("a copy between two segments", || {
+        let saved = bench.save_pool(2);
+        let segment = last_segment_in(&saved)?;
+        Some((saved, segment))
+    });
     // The next segment fits the saved pool, and is deleted before the one after it is applied.
     eventually("two later segments", || {
         last_segment_in(&pool).filter(|segment| *segment > saved_segment + 1)
