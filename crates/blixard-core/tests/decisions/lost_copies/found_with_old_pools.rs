@@ -1,4 +1,4 @@
-//! Sequences in which long runs have found faults after a pool had returned with old content.
+//! Sequences in which long runs have found faults after a pool had failed, or had returned with old content.
 
 use blixard_core::{DiskId, ErrorCode, NodeId, Rejection, Replica};
 
@@ -244,4 +244,35 @@ fn a_vm_that_continues_from_its_old_disk_is_not_in_sync() {
 
     assert_eq!(world.node_of(vm_id(1)), Some(NodeId(1)));
     assert_eq!(world.state.sync_of(vm_id(1)), None);
+}
+
+#[test]
+fn an_evicted_vm_stays_once_its_volume_comes_from_a_replica() {
+    let mut world = World::new();
+    take_without_finding(
+        &mut world,
+        &[
+            Create(1),
+            DefineVolume(0),
+            Attach(1),
+            AddPool(1),
+            AddPool(2),
+            SetPoolOfVolume(true),
+            SetHa(1, true),
+            Settle,
+            PoolFails(1),
+            TimePasses,
+            Lead,
+        ],
+    );
+
+    // The best choice is the VM's own disk, with the volume of the replica. That volume can return to the VM's node only
+    // outside of the failed pool.
+    take_without_finding(
+        &mut world,
+        &[Recover(1, Choice::Best), SetPoolOfVolume(false), Settle],
+    );
+
+    assert_eq!(world.node_of(vm_id(1)), Some(NodeId(1)));
+    assert!(world.runs(vm_id(1)));
 }
