@@ -23,6 +23,8 @@ pub(super) struct File {
     pub(super) content: Content,
     /// Content at the last checkpoint, if a stream has brought later writes.
     pub(super) before_stream: Option<Content>,
+    /// Earlier content with which the pool of the file has last returned.
+    pub(super) rolled_back_to: Option<Content>,
     /// Image on which the own disk of a VM truly lies.
     pub(super) image: Option<ImageId>,
     pub(super) snapshots: BTreeMap<PointId, SavedPoint>,
@@ -59,6 +61,11 @@ pub(super) struct Trashed {
 }
 
 impl File {
+    /// Returns true if the pool of the file has lost writes, and nothing has written to the file since.
+    pub(super) fn is_rolled_back(&self) -> bool {
+        self.rolled_back_to == Some(self.content)
+    }
+
     pub(super) fn write_stamp(&mut self, file: StampFile) {
         self.stamps.noted_point = file.point;
         self.stamps.noted = Some(file.stamp.clone());

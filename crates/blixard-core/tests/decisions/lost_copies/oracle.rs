@@ -34,8 +34,6 @@ pub(super) struct Oracle {
     streamed: BTreeMap<Content, Content>,
     /// Those of them that a pool has lost by going back to after that checkpoint.
     lost_since_checkpoint: BTreeSet<Content>,
-    /// Contents with which pools have returned.
-    pub(super) brought_back: BTreeSet<Content>,
     /// Contents that a user's command has replaced, with all that has led to them.
     replaced: BTreeSet<Content>,
     /// Own disks of VMs that the status has shown as made.
@@ -643,13 +641,12 @@ impl World {
         }
         // A copy from another branch has its own writes, of which the age says nothing.
         let own = group.disks[0].id;
-        let content = self.hosts[&node].replicas[&own].content;
+        let file = &self.hosts[&node].replicas[&own];
+        let content = file.content;
         let branch = self.oracle.branches.get(&own)?;
         let lacked = branch.iter().find(|write| **write > content)?;
         // No stamp shows that a pool has gone back to after the last checkpoint.
-        if self.oracle.brought_back.contains(&content)
-            && self.oracle.at_last_point(*branch.last()?) <= content
-        {
+        if file.is_rolled_back() && self.oracle.at_last_point(*branch.last()?) <= content {
             return None;
         }
         let lacked_ms = self

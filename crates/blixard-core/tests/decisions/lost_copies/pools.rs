@@ -67,6 +67,9 @@ impl Host {
                 };
                 continue;
             };
+            if file.content != old.content {
+                file.rolled_back_to = Some(old.content);
+            }
             file.content = old.content;
             file.before_stream = old.before_stream;
             file.image = old.image;
@@ -227,8 +230,6 @@ impl World {
         if !is_empty {
             image = self.hosts[&node].pool_image.clone();
         }
-        let saved = image.files.values().map(|file| file.content);
-        self.oracle.brought_back.extend(saved);
         let open = image.open.iter().copied();
         let in_use = Vec::from_iter(open.filter(|disk| self.is_last_user_of(node, *disk)));
         let restored = self.promotion_ids();

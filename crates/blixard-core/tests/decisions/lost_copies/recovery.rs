@@ -145,25 +145,32 @@ impl World {
         found
     }
 
-    /// Returns the true content that a copy has of a disk.
-    fn content_in(&self, place: &CopyPlace, vm: VmId, disk: DiskId) -> Option<Content> {
-        let saved = match place {
+    /// Returns the file of a copy. A snapshot or a backup has no file of its own.
+    fn file_in(&self, place: &CopyPlace, disk: DiskId) -> Option<&File> {
+        match place {
             CopyPlace::Disk(_) => {
                 // An old volume may be on another node than its VM.
                 let node = self.state.node_of_disk(disk)?;
-                return Some(self.hosts[&node].disks.get(&disk)?.content);
+                self.hosts[&node].disks.get(&disk)
             }
-            CopyPlace::Replica(node) => return Some(self.hosts[node].replicas.get(&disk)?.content),
+            CopyPlace::Replica(node) => self.hosts[node].replicas.get(&disk),
             CopyPlace::Trash(node, id) => {
                 let entry = self.hosts[node].trash.get(&(*id).into())?;
-                return (entry.disk == disk).then_some(entry.file.content);
+                (entry.disk == disk).then_some(&entry.file)
             }
+            CopyPlace::Snapshot(..) | CopyPlace::Backup(..) | CopyPlace::Empty => None,
+        }
+    }
+
+    /// Returns the true content that a copy has of a disk.
+    fn content_in(&self, place: &CopyPlace, vm: VmId, disk: DiskId) -> Option<Content> {
+        let saved = match place {
             CopyPlace::Snapshot(node, id) => {
                 let own = self.hosts[node].disks.get(&DiskId::of_vm(vm))?;
                 own.snapshots.get(id)?
             }
             CopyPlace::Backup(_, id) => &self.backups.get(&(*id)?)?.saved,
-            CopyPlace::Empty => return None,
+            _ => return Some(self.file_in(place, disk)?.content),
         };
         saved.contents.get(&disk).copied()
     }
@@ -176,12 +183,10 @@ impl World {
         disk: DiskId,
     ) -> Option<Content> {
         let in_sync = self.state.sync_of(vm).map(|record| record.replica);
-        let file = match place {
-            CopyPlace::Replica(node) if in_sync != Some(*node) => &self.hosts[node].replicas[&disk],
-            CopyPlace::Trash(node, id) => &self.hosts[node].trash[&(*id).into()].file,
-            _ => return None,
-        };
-        file.before_stream
+        if in_sync.is_some_and(|node| *place == CopyPlace::Replica(node)) {
+            return None;
+        }
+        self.file_in(place, disk)?.before_stream
     }
 
     /// Compares the order of the usable copies, and their claims to lose nothing, with their true content.
@@ -209,10 +214,11 @@ impl World {
             if candidate.loss == Loss::Nothing && !self.lacks_nothing(first, content) {
                 return self.oracle.report("a false \"loses nothing\"", detail);
             }
-            let best = *best.get_or_insert(content);
+            let (best_place, best) = *best.get_or_insert((&candidate.place, content));
             // A pool may go back to after a checkpoint. No stamp then shows that a stream has copied later writes.
             let mut ranked = content;
-            if self.oracle.brought_back.contains(&best) {
+            let best_file = self.file_in(best_place, first);
+            if best_file.is_some_and(File::is_rolled_back) {
                 let unrecorded = self.before_unrecorded_stream(&candidate.place, vm, first);
                 ranked = unrecorded.unwrap_or(content);
             }
