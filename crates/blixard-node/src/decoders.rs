@@ -219,7 +219,7 @@ pub fn neighbours(bytes: &[u8]) -> Result<Vec<u8>, String> {
 /// Decodes the join request of an unknown node.
 pub fn join_request(bytes: &[u8]) -> Result<Vec<u8>, String> {
     JoinRequest::decode(bytes)
-        .map(|request| postcard(&request))
+        .map(|(request, _uptime)| postcard(&request))
         .map_err(message)
 }
 

@@ -15,7 +15,6 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::Protocol;
 use super::dial::{ConnectError, dial, interrupted, refusal};
-use super::quic_settings::{KEEP_ALIVE, RAFT_KEEP_ALIVE};
 use super::relay::Relays;
 use blixard_runtime::{backoff, tasks};
 
@@ -24,24 +23,14 @@ const BACKOFF_MIN: Duration = Duration::from_millis(50);
 /// Longest wait between two dials, and so the longest delay until this side finds a peer that is back.
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// A connection younger than this may already lead to the new process of a restarted peer. It is closed only if it
-/// stays silent.
-const FRESH: Duration = Duration::from_secs(1);
+/// Uptime that is assumed for a restarted peer whose release does not state its uptime.
+const ASSUMED_UPTIME: Duration = Duration::from_secs(1);
 
 /// Interval of the checks for unused connections. A connection ends when it was unused from one check to the next.
 const UNUSED_EVERY: Duration = Duration::from_secs(60);
 
 /// Reason for closing a connection to an earlier process of a peer.
 const RESTARTED: &[u8] = b"the peer was restarted";
-
-/// Closes a connection if its peer sends nothing. A live process sends keep-alive packets.
-async fn close_if_silent(connection: Connection) {
-    let received_before = connection.stats().udp_rx.datagrams;
-    tokio::time::sleep(RAFT_KEEP_ALIVE + KEEP_ALIVE).await;
-    if connection.stats().udp_rx.datagrams == received_before {
-        connection.close(0u32.into(), RESTARTED);
-    }
-}
 
 /// Result of the last failed dial of a peer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -65,6 +54,7 @@ impl DialFailure {
 #[derive(Debug, Default)]
 struct Slot {
     connection: Option<Connection>,
+    /// End of the connection's handshake.
     dialled_at: Option<Instant>,
     /// Number of callers that got a connection.
     uses: u64,
@@ -233,33 +223,33 @@ impl Connections {
         self.replaced.lock().get(&peer) == Some(&incarnation)
     }
 
-    /// Drops connections to an earlier process of a peer. When the peer's first process is recorded, the existing
-    /// connections may belong to it or to an earlier one: only those that receive nothing are closed.
-    pub(super) fn met(&self, peer: EndpointId, incarnation: u64) {
+    /// Records the live process of a peer, and closes the connections that are older than this process.
+    ///
+    /// Neither a new number nor some silence shows that a connection is dead. A process may announce itself long after
+    /// its start, and a live connection is silent for seconds while it changes its path.
+    pub(super) fn met(&self, peer: EndpointId, incarnation: u64, started_at: Option<Instant>) {
         let before = self.incarnations.lock().insert(peer, incarnation);
         if before == Some(incarnation) {
             return;
         }
+        let mut started_at = started_at;
         if let Some(before) = before {
             self.replaced.lock().insert(peer, before);
+            started_at = started_at.or_else(|| Instant::now().checked_sub(ASSUMED_UPTIME));
         }
+
         self.reset_peer_backoff(peer);
         let slots = self.slots.lock();
         for (_, slot) in slots.iter().filter(|((key, _), _)| *key == peer) {
             // A slot that is locked for a dial has no connection yet.
-            if let Ok(mut slot) = slot.try_lock() {
-                slot.not_before = None;
-                let is_fresh = slot.dialled_at.is_some_and(|at| at.elapsed() < FRESH);
-                match &slot.connection {
-                    Some(connection) if before.is_none() || is_fresh => {
-                        drop(tasks::spawn(close_if_silent(connection.clone())))
-                    }
-                    Some(connection) => {
-                        connection.close(0u32.into(), RESTARTED);
-                        slot.connection = None;
-                    }
-                    None => {}
-                }
+            let Ok(mut slot) = slot.try_lock() else {
+                continue;
+            };
+            slot.not_before = None;
+            if slot.dialled_at < started_at
+                && let Some(connection) = slot.connection.take()
+            {
+                connection.close(0u32.into(), RESTARTED);
             }
         }
     }
@@ -473,17 +463,21 @@ mod tests {
         drop(connection);
         let slot = caller.inner.connections.slots.lock()[&(peer.id(), Protocol::Peer)].clone();
         assert!(slot.lock().await.expiry.is_some());
-        let checks =
-            |limit| tokio::time::timeout(limit, end_when_unused(Arc::downgrade(&slot), FRESH / 50));
+        let checks = |limit| {
+            tokio::time::timeout(
+                limit,
+                end_when_unused(Arc::downgrade(&slot), Duration::from_millis(20)),
+            )
+        };
         assert!(
-            checks(FRESH / 2).await.is_err(),
+            checks(Duration::from_millis(500)).await.is_err(),
             "the connection of an open stream has ended"
         );
         send.write_all(b"late").await.unwrap();
         send.finish().unwrap();
         assert_eq!(recv.read_to_end(4).await.unwrap(), b"late");
         drop((send, recv));
-        checks(FRESH * 60)
+        checks(Duration::from_secs(60))
             .await
             .expect("the unused connection stays");
         assert!(
@@ -502,8 +496,8 @@ mod tests {
         peer.close().await;
     }
 
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_restarted_peer_loses_its_old_connections_and_a_new_peer_keeps_them() {
+    /// Returns a caller and a peer that keeps its connections open.
+    async fn caller_and_peer() -> (Transport, Transport) {
         let open = async || {
             let bind = vec![(Ipv4Addr::LOCALHOST, 0).into()];
             Transport::open(TransportConfig {
@@ -520,9 +514,35 @@ mod tests {
             super::super::handler(async |connection: Connection| drop(connection.closed().await));
         peer.serve(vec![(Protocol::Join, keep)]);
         caller.learn(&peer.address());
+        (caller, peer)
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn only_connections_from_before_the_start_of_a_peer_are_closed() {
+        let (caller, peer) = caller_and_peer().await;
+        // The caller knows no earlier process in the first round.
+        for incarnation in [1, 3] {
+            let before_dial = Instant::now();
+            let connection = caller.connect(peer.id(), Protocol::Join).await.unwrap();
+            if incarnation > 1 {
+                caller.met_since(peer.id(), incarnation - 1, before_dial);
+                assert_eq!(connection.close_reason(), None);
+            }
+
+            caller.met_since(peer.id(), incarnation, Instant::now());
+            let reason = connection.close_reason();
+            assert_eq!(reason, Some(ConnectionError::LocallyClosed));
+        }
+        caller.close().await;
+        peer.close().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn without_an_uptime_only_a_known_restart_closes_connections() {
+        let (caller, peer) = caller_and_peer().await;
         let connection = caller.connect(peer.id(), Protocol::Join).await.unwrap();
         caller.met(peer.id(), 1);
-        let closed = tokio::time::timeout(4 * KEEP_ALIVE, connection.closed()).await;
+        let closed = tokio::time::timeout(2 * ASSUMED_UPTIME, connection.closed()).await;
         assert!(closed.is_err(), "{closed:?}");
         caller.met(peer.id(), 2);
         assert_eq!(connection.closed().await, ConnectionError::LocallyClosed);

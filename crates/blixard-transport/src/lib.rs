@@ -44,6 +44,7 @@ pub mod tunnel;
 
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use blixard_core::EndpointId;
@@ -137,6 +138,7 @@ struct Inner {
     mapping: Mapping,
     neighbours: OnceLock<Neighbours>,
     incarnation: u64,
+    opened_at: Instant,
     acceptor: parking_lot::Mutex<Option<Acceptor>>,
     ended_tasks: EndedTasks,
 }
@@ -147,6 +149,7 @@ impl Transport {
     /// # Errors
     /// When an address cannot be bound.
     pub async fn open(config: TransportConfig) -> anyhow::Result<Self> {
+        let opened_at = Instant::now();
         let address_book = MemoryLookup::new();
         let access = AccessList::default();
         let connections = Connections::default();
@@ -225,6 +228,7 @@ impl Transport {
             neighbours,
             tunnels: tunnel::Pool::default(),
             incarnation,
+            opened_at,
             acceptor,
             ended_tasks,
         };
@@ -372,6 +376,11 @@ impl Transport {
         self.inner.incarnation
     }
 
+    /// Returns the time since the endpoint was opened. No connection of the endpoint is older.
+    pub fn uptime(&self) -> Duration {
+        self.inner.opened_at.elapsed()
+    }
+
     /// Returns true when the last known process of the peer has this number.
     pub fn is_met(&self, peer: EndpointId, incarnation: u64) -> bool {
         self.inner.connections.is_met(peer, incarnation)
@@ -382,10 +391,17 @@ impl Transport {
         self.inner.connections.was_replaced(peer, incarnation)
     }
 
-    /// Records the number of a peer's live process. Drops connections to an earlier process: they are dead, and
-    /// callers would wait for them to time out.
+    /// Records the number of a peer's live process, and closes the connections from before the start of that process.
+    /// They are dead, and callers would wait for them to time out.
+    pub fn met_since(&self, peer: EndpointId, incarnation: u64, started_at: Instant) {
+        let connections = &self.inner.connections;
+        connections.met(peer, incarnation, Some(started_at));
+    }
+
+    /// Like [`met_since`](Self::met_since), for a process whose start is unknown. If the process replaces a known one,
+    /// it counts as started a moment ago. Otherwise all connections stay.
     pub fn met(&self, peer: EndpointId, incarnation: u64) {
-        self.inner.connections.met(peer, incarnation);
+        self.inner.connections.met(peer, incarnation, None);
     }
 
     /// Stops all handlers, then closes the endpoint, which notifies the peers at once.

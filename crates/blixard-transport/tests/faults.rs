@@ -4,7 +4,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use blixard_core::EndpointId;
 use blixard_lab::{Family, Firewall, Host, Lab, Link};
@@ -201,6 +201,34 @@ fn a_connection_outlives_its_direct_path() {
         let (mut send, mut recv) = connection.open_bi().await.unwrap();
         send.finish().unwrap();
         assert_eq!(recv.read_to_end(0).await.unwrap(), b"");
+    });
+}
+
+#[test]
+fn a_first_hello_closes_no_connection_whose_path_is_interrupted() {
+    let mut lab = Lab::new().unwrap();
+    let internet = lab.segment(Family::V4).unwrap();
+    let hosts = [(); 2].map(|()| lab.host(internet, Link::default()).unwrap());
+    let [(caller_runtime, caller), (peer_runtime, peer)] = hosts.map(|host| open_on(&lab, host));
+    let keep = handler(async |connection: Connection| drop(connection.closed().await));
+    peer_runtime.block_on(async { peer.serve(vec![(Protocol::Join, keep)]) });
+
+    caller_runtime.block_on(async {
+        let started_at = Instant::now();
+        caller.learn(&peer.address());
+        let connection = caller.connect(peer.id(), Protocol::Join).await.unwrap();
+
+        let interrupted_at = Instant::now();
+        lab.set_firewall(hosts[1], Firewall::NoUdp).unwrap();
+        caller.met_since(peer.id(), peer.incarnation(), started_at);
+
+        // The connection keeps its whole time to find another path: 5 s from a packet that is at most 1 s old.
+        let reason = connection.closed().await;
+        let lasted = interrupted_at.elapsed();
+        assert!(
+            lasted > Duration::from_millis(3500),
+            "{reason} after {lasted:?}"
+        );
     });
 }
 

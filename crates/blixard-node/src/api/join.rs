@@ -77,8 +77,17 @@ pub(crate) struct JoinRequest {
 pub(crate) const CHOOSING_LABEL: &str = "choosing-number";
 
 impl JoinRequest {
-    pub(crate) fn decode(bytes: &[u8]) -> anyhow::Result<Self> {
-        postcard::from_bytes(bytes).context("decode the request")
+    /// Encodes the request, followed by the uptime of the caller's process. Releases up to 0.4.0 ignore the uptime.
+    fn encode(&self, uptime: Duration) -> anyhow::Result<Vec<u8>> {
+        let uptime_ms = u64::try_from(uptime.as_millis()).unwrap_or(u64::MAX);
+        postcard::to_vec(&(self, uptime_ms)).context("encode the request")
+    }
+
+    /// Decodes a request, and the uptime of the caller's process. Releases up to 0.4.0 send no uptime.
+    pub(crate) fn decode(bytes: &[u8]) -> anyhow::Result<(Self, Option<Duration>)> {
+        let (request, rest) = postcard::take_from_bytes(bytes).context("decode the request")?;
+        let uptime_ms = postcard::from_bytes(rest).ok();
+        Ok((request, uptime_ms.map(Duration::from_millis)))
     }
 }
 
@@ -202,11 +211,13 @@ async fn running_process(
     tokio::time::timeout(SUCCESSOR_TIMEOUT, answer).await.ok()
 }
 
+/// Decides about a request. `started_at` is the start of the caller's process, by the clock of this node.
 async fn decide(
     raft: &Raft,
     transport: &Transport,
     request: JoinRequest,
     caller: EndpointId,
+    started_at: Option<Instant>,
 ) -> JoinAnswer {
     let Some(cluster) = raft.read(|state| state.cluster) else {
         return JoinAnswer::TryLater("this node is not part of a cluster yet".into());
@@ -252,7 +263,10 @@ async fn decide(
         }
     }
     if is_member {
-        transport.met(caller, request.incarnation);
+        match started_at {
+            Some(started_at) => transport.met_since(caller, request.incarnation, started_at),
+            None => transport.met(caller, request.incarnation),
+        }
         transport.learn(&copies::address_of(&request.node));
     }
     // This node's view of the group may be old, but it is good enough here: a node has log entries before it becomes a
@@ -409,6 +423,7 @@ async fn serve(
                 .await
                 .context("wait for the request")??
         };
+        let received_at = Instant::now();
         let send = reply_stream
             .as_mut()
             .context("the request's stream is gone")?;
@@ -417,13 +432,14 @@ async fn serve(
             .acquire()
             .await
             .context("wait for a slot to decide the request")?;
-        let request = JoinRequest::decode(&request)?;
+        let (request, uptime) = JoinRequest::decode(&request)?;
+        let started_at = uptime.and_then(|uptime| received_at.checked_sub(uptime));
         let caller = EndpointId(*connection.remote_id().as_bytes());
         let node = request.node.id;
         let address = request.node.addresses.clone();
         let was_member = raft.read(|state| state.node_of(&caller).is_some());
         let is_rehearsal = request.is_rehearsal;
-        let answer = decide(&raft, &transport, request, caller).await;
+        let answer = decide(&raft, &transport, request, caller, started_at).await;
         // The caller may stay connected after its answer, and must not delay the others.
         drop(slot);
         match &answer {
@@ -504,7 +520,7 @@ pub(crate) async fn send_request(
         // The connection is authenticated by key: it fails if an endpoint with another key responds at these addresses.
         let connection = transport.connect(peer.endpoint, Protocol::Join).await?;
         let (mut send, mut recv) = connection.open_bi().await.context("open stream")?;
-        let message = postcard::to_vec(request).context("encode the request")?;
+        let message = request.encode(transport.uptime())?;
         send.write_all(&message).await.context("send the request")?;
         send.finish().context("end the request")?;
         let answer = recv
@@ -589,7 +605,7 @@ mod tests {
             is_rehearsal: false,
         };
         assert_eq!(
-            decide(&raft, &member, request, running.id()).await,
+            decide(&raft, &member, request, running.id(), None).await,
             JoinAnswer::InUse
         );
         let (conflict, _) = last_key_conflict(member.id()).unwrap();
@@ -645,15 +661,56 @@ mod tests {
             is_rehearsal: false,
         };
         assert_eq!(
-            decide(&raft, &member, request.clone(), copy.id()).await,
+            decide(&raft, &member, request.clone(), copy.id(), None).await,
             JoinAnswer::InUse
         );
 
         copy.close().await;
         assert!(matches!(
-            decide(&raft, &member, request, copy.id()).await,
+            decide(&raft, &member, request, copy.id(), None).await,
             JoinAnswer::Admitted { .. }
         ));
+        member.close().await;
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_late_hello_leaves_the_connections_to_its_sender_open() {
+        let dir = tempfile::tempdir().unwrap();
+        let member = testing::transport().await;
+        let restarted = testing::transport().await;
+        let raft = testing::single_leader(&dir.path().join("raft"), &member).await;
+        let known = Node {
+            addresses: restarted.address().addresses,
+            ..node(restarted.id())
+        };
+        let cluster = testing::create_cluster(&raft, known.clone()).await;
+        let serving = handler(raft, member.clone(), Arc::default());
+        member.serve(vec![(Protocol::Join, serving)]);
+        member.met(restarted.id(), restarted.incarnation().wrapping_add(1));
+
+        let keep = async |connection: Connection| drop(connection.closed().await);
+        restarted.serve(vec![(Protocol::Join, blixard_transport::handler(keep))]);
+        member.learn(&restarted.address());
+        let dial = member.connect(restarted.id(), Protocol::Join);
+        let connection = dial.await.unwrap();
+        // Without the uptime, a connection of this age counts as one to the earlier process.
+        let closed = tokio::time::timeout(Duration::from_secs(2), connection.closed()).await;
+        assert!(closed.is_err(), "{closed:?}");
+
+        let hello = JoinRequest {
+            cluster,
+            node: known,
+            incarnation: restarted.incarnation(),
+            secret: None,
+            is_blank: false,
+            is_rehearsal: false,
+        };
+        let answer = send_request(&restarted, &member.address(), &hello).await;
+
+        assert!(matches!(answer, Ok((JoinAnswer::Admitted { .. }, _))));
+        assert!(member.is_met(restarted.id(), restarted.incarnation()));
+        assert_eq!(connection.close_reason(), None);
+        restarted.close().await;
         member.close().await;
     }
 
