@@ -65,6 +65,16 @@ struct Slot {
     last_failure: Option<DialFailure>,
 }
 
+impl Slot {
+    /// Closes the connection if it was dialled before the start of the peer's live process.
+    fn close_if_older(&mut self, started_at: Instant) {
+        let is_older = self.dialled_at.is_some_and(|at| at < started_at);
+        if let Some(connection) = self.connection.take_if(|_| is_older) {
+            connection.close(0u32.into(), RESTARTED);
+        }
+    }
+}
+
 /// Each peer and protocol has its own lock.
 type SharedSlot = Arc<tokio::sync::Mutex<Slot>>;
 
@@ -188,16 +198,11 @@ pub(super) struct Connections {
 }
 
 impl Connections {
-    /// Ends the backoff of a peer that did not answer.
-    fn reset_peer_backoff(&self, peer: EndpointId) {
+    /// Ends all backoff of a peer.
+    pub(super) fn reset_backoff(&self, peer: EndpointId) {
         if let Some(peer_dials) = self.dials.lock().get(&peer) {
             peer_dials.reset_backoff();
         }
-    }
-
-    /// Ends all backoff of a peer.
-    pub(super) fn reset_backoff(&self, peer: EndpointId) {
-        self.reset_peer_backoff(peer);
         let slots = self.slots.lock();
         for (_, slot) in slots.iter().filter(|((key, _), _)| *key == peer) {
             // A slot that is locked for a dial has no backoff to end.
@@ -238,18 +243,18 @@ impl Connections {
             started_at = started_at.or_else(|| Instant::now().checked_sub(ASSUMED_UPTIME));
         }
 
-        self.reset_peer_backoff(peer);
+        self.reset_backoff(peer);
+        let Some(started_at) = started_at else {
+            return;
+        };
         let slots = self.slots.lock();
         for (_, slot) in slots.iter().filter(|((key, _), _)| *key == peer) {
-            // A slot that is locked for a dial has no connection yet.
-            let Ok(mut slot) = slot.try_lock() else {
-                continue;
-            };
-            slot.not_before = None;
-            if slot.dialled_at < started_at
-                && let Some(connection) = slot.connection.take()
-            {
-                connection.close(0u32.into(), RESTARTED);
+            if let Ok(mut slot) = slot.try_lock() {
+                slot.close_if_older(started_at);
+            } else {
+                // A caller may be taking the dead connection just now, or a dial may hold the lock for seconds.
+                let slot = slot.clone();
+                tasks::spawn(async move { slot.lock().await.close_if_older(started_at) });
             }
         }
     }
@@ -529,9 +534,15 @@ mod tests {
                 assert_eq!(connection.close_reason(), None);
             }
 
+            // Another caller has the lock of the connection at this moment.
+            let key = (peer.id(), Protocol::Join);
+            let slot = caller.inner.connections.slots.lock()[&key].clone();
+            let locked = slot.lock().await;
             caller.met_since(peer.id(), incarnation, Instant::now());
-            let reason = connection.close_reason();
-            assert_eq!(reason, Some(ConnectionError::LocallyClosed));
+            drop(locked);
+
+            let closed = tokio::time::timeout(Duration::from_secs(30), connection.closed()).await;
+            assert_eq!(closed, Ok(ConnectionError::LocallyClosed));
         }
         caller.close().await;
         peer.close().await;
