@@ -265,14 +265,21 @@ fn an_evicted_vm_stays_once_its_volume_comes_from_a_replica() {
             Lead,
         ],
     );
+    assert!(is_evicted(&world));
 
-    // The best choice is the VM's own disk, with the volume of the replica. That volume can return to the VM's node only
-    // outside of the failed pool.
-    take_without_finding(
-        &mut world,
-        &[Recover(1, Choice::Best), SetPoolOfVolume(false), Settle],
-    );
+    // The best choice is the VM's own disk, with the volume of the replica. The eviction must not wait for the node's
+    // next report of its pools.
+    take_without_finding(&mut world, &[Recover(1, Choice::Best)]);
+    assert!(!is_evicted(&world));
 
+    // The volume can return to the VM's node only outside of the failed pool.
+    take_without_finding(&mut world, &[SetPoolOfVolume(false), Settle]);
     assert_eq!(world.node_of(vm_id(1)), Some(NodeId(1)));
     assert!(world.runs(vm_id(1)));
+}
+
+/// Reads the flag from the stored form, because the field is private.
+fn is_evicted(world: &World) -> bool {
+    let protection = &world.state.availability.protections[&vm_id(1)];
+    serde_json::to_value(protection).unwrap()["is_evicted"] == true
 }
