@@ -54,15 +54,22 @@ impl State {
 
     /// Asks the node of a VM to look for each snapshot again, after its pool has lost files. Replicas may have the rest.
     pub(crate) fn seek_snapshots_again(&mut self, vm: VmId) {
+        self.seek_snapshots_apart_from(vm, &[]);
+    }
+
+    /// Asks the node of a VM to look for each snapshot that is not `present` on that node.
+    pub(crate) fn seek_snapshots_apart_from(&mut self, vm: VmId, present: &[PointId]) {
         let Some(at) = self.vms.get(&vm).and_then(|vm| vm.placement) else {
             return;
         };
-        for snapshot in self.points_of(vm).snapshots.clone() {
+        let mut missing = self.points_of(vm).snapshots.clone();
+        missing.retain(|snapshot| !present.contains(&snapshot.point.id));
+        for snapshot in missing {
             let point_at = snapshot.point.created_at;
             let entry = self.storage.salvages.entry(snapshot.point.id);
             entry.or_insert(Salvage::of_snapshot(vm, at, point_at, snapshot));
         }
-        self.keep_snapshots(vm, &[]);
+        self.keep_snapshots(vm, present);
     }
 
     /// Removes from a VM's list the snapshots that are not `present` on its node, and ends the salvages of the present

@@ -125,7 +125,12 @@ pub(super) fn end_promotion(
         let vm = disk.owning_vm();
         if state.vms.contains_key(&vm) {
             state.record_restore(vm, promotion.node, login);
-            state.keep_snapshots(vm, snapshots);
+            // A move has copied all snapshots, but the pool may have lost some since. The old node still has them.
+            if state.has_stamps() && state.moves.active.contains_key(&vm) {
+                state.seek_snapshots_apart_from(vm, snapshots);
+            } else {
+                state.keep_snapshots(vm, snapshots);
+            }
         }
     }
     Ok(())

@@ -283,3 +283,22 @@ fn is_evicted(world: &World) -> bool {
     let protection = &world.state.availability.protections[&vm_id(1)];
     serde_json::to_value(protection).unwrap()["is_evicted"] == true
 }
+
+#[test]
+fn a_snapshot_outlives_a_pool_that_goes_back_at_the_end_of_a_move() {
+    check(&[
+        AddPool(1),
+        AddPool(2),
+        SetPool(1, true),
+        SetHa(1, true),
+        Settle,
+        PoolsAreSaved,
+        HostOfDies(1),
+        Settle,
+        Returns(1),
+        Settle,
+        Migrate(1, 1),
+        Work(1),
+        PoolReturnsOld(1),
+    ]);
+}
