@@ -553,7 +553,7 @@ mod tests {
         let (caller, peer) = caller_and_peer().await;
         let connection = caller.connect(peer.id(), Protocol::Join).await.unwrap();
         caller.met(peer.id(), 1);
-        let closed = tokio::time::timeout(2 * ASSUMED_UPTIME, connection.closed()).await;
+        let closed = tokio::time::timeout(4 * ASSUMED_UPTIME, connection.closed()).await;
         assert!(closed.is_err(), "{closed:?}");
         caller.met(peer.id(), 2);
         assert_eq!(connection.closed().await, ConnectionError::LocallyClosed);
