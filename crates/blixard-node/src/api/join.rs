@@ -61,8 +61,8 @@ pub(crate) struct JoinRequest {
     pub(crate) cluster: ClusterId,
     /// Description of the node by itself. Its key must be the one that the node connects with.
     pub(crate) node: Node,
-    /// Random number of the node's process. A new number means that the node has restarted, and that its earlier
-    /// connections are dead.
+    /// Random number of the node's process. A new number means that the node has restarted, and that the connections
+    /// of its earlier process are dead.
     pub(crate) incarnation: u64,
     /// Secret from the join ticket. Members need none.
     pub(crate) secret: Option<TicketSecret>,
