@@ -125,8 +125,8 @@ pub(super) fn end_promotion(
         let vm = disk.owning_vm();
         if state.vms.contains_key(&vm) {
             state.record_restore(vm, promotion.node, login);
-            // A move has copied all snapshots, but the pool may have lost some since. The old node still has them.
-            if state.has_stamps() && state.moves.active.contains_key(&vm) {
+            // The pool may have lost snapshots since the promotion was ordered. Another node may still have them.
+            if state.has_stamps() {
                 state.seek_snapshots_apart_from(vm, snapshots);
             } else {
                 state.keep_snapshots(vm, snapshots);

@@ -302,3 +302,25 @@ fn a_snapshot_outlives_a_pool_that_goes_back_at_the_end_of_a_move() {
         PoolReturnsOld(1),
     ]);
 }
+
+#[test]
+fn a_snapshot_outlives_a_pool_that_goes_back_during_a_restore_from_the_trash() {
+    check(&[
+        AddPool(1),
+        AddPool(2),
+        SetPool(1, true),
+        SetHa(1, true),
+        Settle,
+        Snapshot(1),
+        Settle,
+        Stop(1),
+        Settle,
+        RestoreSnapshot(1),
+        Settle,
+        PoolsAreSaved,
+        Snapshot(1),
+        Settle,
+        RestoreFromTrash(1),
+        PoolReturnsOld(1),
+    ]);
+}
