@@ -50,8 +50,8 @@ impl State {
             .find_map(|disk| failure_of_pool(self, node, disk))
     }
 
-    /// Describes what the removal of a node may give up if the content of its trash is unknown. The files of a lost
-    /// node matter only for a disk that has no copy within reach.
+    /// Describes what the removal of a node may give up if its files, such as those in its trash, are unknown. The
+    /// files of a lost node matter only for a disk that has no copy within reach.
     pub fn risk_of_unlisted_trash(
         &self,
         node: NodeId,
@@ -62,10 +62,12 @@ impl State {
             return None;
         }
 
-        let vms = self
-            .vms
-            .keys()
-            .filter(|vm| self.may_have_copy_in_trash(**vm));
+        // A replica that is not whole may be an intact copy: its disks may only lack a common point.
+        let vms = self.vms.keys().filter(|vm| {
+            let replica = self.replica(DiskId::of_vm(**vm), node);
+            let is_doubtful = replica.is_some_and(|it| it.is_wanted() && !it.is_whole());
+            self.may_have_copy_in_trash(**vm) || (is_doubtful && self.has_stamps())
+        });
         let volumes = self
             .storage
             .volumes

@@ -324,3 +324,22 @@ fn a_snapshot_outlives_a_pool_that_goes_back_during_a_restore_from_the_trash() {
         PoolReturnsOld(1),
     ]);
 }
+
+#[test]
+fn a_removal_spares_a_replica_whose_disks_have_no_common_point() {
+    check(&[
+        AddPool(1),
+        AddPool(2),
+        SetPool(1, true),
+        SetHa(1, true),
+        Settle,
+        Attach(1),
+        PoolsAreSaved,
+        Settle,
+        PoolReturnsOld(2),
+        PoolFails(1),
+        Settle,
+        OthersDie(1),
+        Remove(2),
+    ]);
+}

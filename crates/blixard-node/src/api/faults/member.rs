@@ -11,7 +11,7 @@ pub(crate) enum MemberFault {
     RemovedNodeNotFound(NodeId),
     NameTaken { name: String },
     ReservedName { name: String, meaning: &'static str },
-    TrashIsUnlisted { node: NodeId, risk: String },
+    FilesAreUnlisted { node: NodeId, risk: String },
     NoDashboard(NodeId),
     UselessToken,
     TicketLost,
@@ -45,9 +45,9 @@ impl From<MemberFault> for Fault {
                 let problem = format!("{name} means {meaning}, so no host can be called by it");
                 Self::new(FaultKind::Conflict, problem).then("choose another name")
             }
-            MemberFault::TrashIsUnlisted { node, risk } => {
+            MemberFault::FilesAreUnlisted { node, risk } => {
                 let problem = text!(
-                    "{node} does not list its trash, which may have {risk}",
+                    "{node} does not list its files, which may have {risk}",
                     node
                 );
                 Self::about_hosts(FaultKind::Conflict, problem)

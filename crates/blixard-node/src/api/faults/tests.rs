@@ -228,7 +228,7 @@ fn examples_with_next_step() -> Vec<Example> {
             name: text(),
             meaning: "text",
         }),
-        example(MemberFault::TrashIsUnlisted {
+        example(MemberFault::FilesAreUnlisted {
             node: NodeId(2),
             risk: text(),
         }),

@@ -119,7 +119,7 @@ fn check_removal_with_an_unreadable_trash(bench: &Bench) {
     std::fs::write(&trash, "no folder").unwrap();
 
     let refusal = bench.refusal("cluster remove 2");
-    let expected = "node 2 does not list its trash, which may have the last copy of VM db";
+    let expected = "node 2 does not list its files, which may have the last copy of VM db";
     assert!(refusal.contains(expected), "{refusal}");
 
     std::fs::remove_file(&trash).unwrap();

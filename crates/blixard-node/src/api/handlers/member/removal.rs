@@ -59,7 +59,7 @@ pub(crate) async fn losses(
         let mut losses = state.losses_of_removal(node, &reachable, &listed);
         if let Err(risk) = &copies {
             losses.push(format!(
-                "Node {node} does not list its trash, which may have {risk}."
+                "Node {node} does not list its files, which may have {risk}."
             ));
         }
         Ok(Json(losses))
@@ -88,7 +88,7 @@ async fn reachable_nodes(server: &Server, removed: NodeId) -> BTreeSet<NodeId> {
 /// Returns the disks of which a node has an intact copy, also in its trash.
 ///
 /// # Errors
-/// A description of what the node's trash may hold, if the node does not list its copies while some disk has no
+/// A description of what the node's files may hold, if the node does not list its copies while some disk has no
 /// reachable copy.
 async fn copies_on(
     server: &Server,
@@ -135,7 +135,7 @@ async fn remove_node(
         let listed = copies.clone().unwrap_or_default();
         let raft = &server.inner.raft;
         raft.read(|state| state.check_last_copies(node, &reachable, &listed))?;
-        copies.map_err(|risk| MemberFault::TrashIsUnlisted { node, risk })?;
+        copies.map_err(|risk| MemberFault::FilesAreUnlisted { node, risk })?;
     }
     // If this node removes itself, the guard delays its shutdown so that the client gets the answer. The leader's reply
     // may never reach a removed node, so a confirmation by the other members also counts as success.
