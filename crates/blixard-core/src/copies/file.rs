@@ -88,6 +88,13 @@ impl FoundStamps {
         self.stamp().is_none_or(|stamp| stamp.is_behind(noted)) || self.has_lost_segments()
     }
 
+    /// Returns true if only the note shows that the data is old. Such a copy must stay in its pool, because a move to the
+    /// data directory replaces the note.
+    pub fn needs_its_note(&self) -> bool {
+        let is_changing = self.beside.as_ref().is_some_and(|file| file.is_changing);
+        !is_changing && self.has_gone_back()
+    }
+
     /// Returns true if the data has the noted stamp, but an earlier segment of its stream.
     pub(super) fn has_lost_segments(&self) -> bool {
         let point = self.beside.as_ref().and_then(|file| file.point);

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use blixard_agent::pools::folder_of;
+use blixard_agent::stamps;
 use blixard_consensus::runner::{DiskLock, Repeat};
 use blixard_core::steps::reason_of;
 use blixard_core::{CopyKind, DiskId, Relocation};
@@ -171,6 +172,13 @@ impl PoolWorker {
         let parts = Parts::of(&context.vms, disk, relocation.kind);
         if has_to_move(&parts.disk, &to)? {
             pools.exists(&parts.disk)?;
+            if relocation.kind == CopyKind::Replica
+                && stamps::read_in(pools, &parts.folder)?.needs_its_note()
+            {
+                return Err(io::Error::other(
+                    "its pool has returned with an old copy, so the replica waits for its next update",
+                ));
+            }
             let bytes = parts.disk.metadata()?.blocks() * 512;
             space.make_room(&context.trash, RESERVE_BYTES, bytes)?;
             checkpoint(0, 0)?;

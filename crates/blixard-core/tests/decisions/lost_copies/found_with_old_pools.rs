@@ -343,3 +343,20 @@ fn a_removal_spares_a_replica_whose_disks_have_no_common_point() {
         Remove(2),
     ]);
 }
+
+#[test]
+fn an_old_replica_does_not_get_in_sync_by_leaving_its_pool() {
+    check(&[
+        AddPool(1),
+        AddPool(2),
+        SetPool(1, true),
+        SetHa(1, true),
+        SetLossless(1, true),
+        Settle,
+        PoolsAreSaved,
+        Settle,
+        PoolFails(1),
+        PoolReturnsOld(2),
+        SetPool(1, false),
+    ]);
+}

@@ -317,7 +317,8 @@ impl World {
                 continue;
             };
             let is_unreadable = file.place == Place::Pool && has_failed_pool;
-            if file.place == place || file.place == Place::Gone || is_unreadable {
+            let is_old = kind == CopyKind::Replica && file.stamps.needs_its_note();
+            if file.place == place || file.place == Place::Gone || is_unreadable || is_old {
                 continue;
             }
             file.place = place;

@@ -114,6 +114,29 @@ fn a_replica_that_returns_old_is_known_to_be_old() {
 }
 
 #[test]
+fn a_replica_that_returns_old_leaves_its_pool_only_after_an_update() {
+    let mut bench = Bench::with_pools("--replicas 1");
+    let old = bench.stop_and_copy();
+    let saved = bench.save_pool(2);
+    bench.write_past(old);
+    bench.stop_and_copy();
+    bench.kill_host(1);
+    bench.replace_pool(2, &saved);
+
+    bench.ok("vm set db --pool default");
+    bench.await_vm("db", "with a replica that waits", |vm| {
+        let moves = vm["options"]["pool"]["moves"].to_string();
+        moves.contains("the replica waits for its next update")
+    });
+
+    bench.start_host(1);
+    bench.await_vm("db", "out of its pool", |vm| {
+        vm["options"]["pool"]["moves"] == serde_json::json!([])
+    });
+    bench.await_output("vm status db", "has all data");
+}
+
+#[test]
 fn no_changes_are_applied_to_a_replica_that_returns_old() {
     let bench = Bench::with_pools("--replicas 1");
     bench.stop_and_copy();
