@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::history::has_lost_its_point;
 use super::last_copies::{failure_of_pool, nodes_with_copy, nodes_with_copy_at_hand};
 use crate::disk::{DiskGroup, GroupName, Original};
 use crate::{DiskId, NodeId, PoolName, State, VmId};
@@ -57,6 +58,9 @@ impl State {
         let Some(group) = self.group_for_failover(id) else {
             return way_to_awaited_volume(self, id.owning_vm(), reachable);
         };
+        if let Some(advice) = way_past_former_vm(self, &group) {
+            return Some(advice);
+        }
         let first = group.disks[0].id;
         let obstacle = obstacle_of_promotion(self, &group);
 
@@ -65,6 +69,7 @@ impl State {
             Original::On(node) | Original::Promoting(node)
                 if reachable.contains(&node)
                     && failure_of_pool(self, node, first).is_none()
+                    && !has_lost_its_point(self, first, node)
                     && obstacle.is_none() =>
             {
                 return way_past_failed_volume(self, &group, node, reachable)
@@ -109,6 +114,24 @@ impl State {
         }
         Some(advice_on_trash(&group.name))
     }
+}
+
+/// Returns the next step for a detached volume that waits for the failover of its former VM, if that failover cannot end.
+fn way_past_former_vm(state: &State, group: &DiskGroup) -> Option<String> {
+    if group.vm().is_some() {
+        return None;
+    }
+    let promotion = state.promotion_of(group)?;
+    let node = promotion.node;
+    let promotions = state.storage.promotions.iter();
+    let vm = promotions
+        .filter(|(disk, other)| **other == promotion && has_lost_its_point(state, **disk, node))
+        .find_map(|(disk, _)| state.vm_with_disk(*disk))?;
+    let name = &vm.name;
+    Some(format!(
+        "its failover waits for VM {name}, whose copy on node {node} has returned incomplete with its pool: run \
+         `blixard vm recover {name}`"
+    ))
 }
 
 /// Returns the next step for a volume without a VM of which no whole replica is within reach.

@@ -73,6 +73,11 @@ impl World {
         if advice.contains("looks for a copy") && self.fail_over(disk).is_ok() {
             return Ok(());
         }
+        if let Some((_, name)) = advice.split_once("waits for VM vm") {
+            let number = name.split(',').next().unwrap().parse().unwrap();
+            self.bring_back(vm_id(number), Choice::Best);
+            return Ok(());
+        }
         if advice.contains("--from disk") {
             if advice.contains("volume detach") {
                 self.detach_everywhere(disk);

@@ -360,3 +360,20 @@ fn an_old_replica_does_not_get_in_sync_by_leaving_its_pool() {
         SetPool(1, false),
     ]);
 }
+
+#[test]
+fn a_volume_that_is_detached_from_a_stuck_failover_has_a_way_back() {
+    for loss in [&[Stop(1), Settle][..], &[Settle, HostOfDies(1)]] {
+        let before = [
+            Attach(1),
+            AddPool(1),
+            AddPool(2),
+            SetPool(1, true),
+            SetHa(1, true),
+            Settle,
+            PoolsAreSaved,
+        ];
+        let after = [FailOver(1), PoolReturnsOld(2), Detach(1)];
+        check(&[&before, loss, &after].concat());
+    }
+}
