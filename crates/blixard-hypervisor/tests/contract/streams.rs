@@ -30,10 +30,12 @@ pub(crate) fn cases() -> Vec<Case> {
     ]
 }
 
-/// Applies entries to a copy of the disk, until its last byte has this value.
-fn replay_until(stream: &mut OpenStream, copy: &mut [u8], last_byte: u8) {
+/// Applies entries to a copy of the disk, until its last MiB is full of this letter. The guest may write the parts of
+/// that MiB in any order.
+fn replay_until(stream: &mut OpenStream, copy: &mut [u8], letter: u8) {
+    let expected = vec![letter; MIB];
     stream.socket.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
-    while copy.last() != Some(&last_byte) {
+    while !copy.ends_with(&expected) {
         let mut header = [0; HEADER_BYTES];
         stream.socket.read_exact(&mut header).unwrap();
         let entry = Entry::decode(header).unwrap();
