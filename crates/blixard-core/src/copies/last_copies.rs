@@ -65,7 +65,8 @@ impl State {
         // A replica that is not whole may be an intact copy: its disks may only lack a common point.
         let vms = self.vms.keys().filter(|vm| {
             let replica = self.replica(DiskId::of_vm(**vm), node);
-            let is_doubtful = replica.is_some_and(|it| it.is_wanted() && !it.is_whole());
+            let is_doubtful =
+                replica.is_some_and(|replica| replica.is_wanted() && !replica.is_whole());
             self.may_have_copy_in_trash(**vm) || (is_doubtful && self.has_stamps())
         });
         let volumes = self
